@@ -1,4 +1,5 @@
-//! Applies a log entry: checks its stamp, dispatches its operations, and does a bounded amount of cleanup.
+//! Applies one Raft log entry to the pool, the state that all regions replicate. It checks the leader's
+//! timestamp on the entry, dispatches its operations, and does a bounded amount of cleanup.
 
 mod changes;
 mod corrections;
@@ -94,6 +95,7 @@ impl Pool {
         applied
     }
 
+    /// Applies one operation. `rows_max` caps the number of rows in the usage table.
     fn apply_op(&mut self, op: &Op, rows_max: usize, applied: &mut Applied) {
         if op.declares_level() {
             self.raise_level_for(op, applied);
@@ -208,6 +210,7 @@ impl Pool {
         self.cluster.clocks.advance(&self.cluster.members, self.cluster.raft_time);
     }
 
+    /// Drops the state of windows that have ended by now, and finalizes their usage.
     fn drop_ended(&mut self, applied: &mut Applied) {
         if let Some(now) = self.cluster.now() {
             self.limits.drop_ended(&self.cluster, self.set_backs.trusted_time(now, self.cluster.raft_time));
@@ -218,7 +221,7 @@ impl Pool {
 }
 
 impl Applied {
-    /// Records the outcome of a top-up or restart, which happens once for each id.
+    /// Records the outcome of a customer's top-up or restart. Each of those takes effect only once per id.
     fn note_idempotent(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
         self.acknowledged |= outcome.is_ok();
         self.policies = Some(outcome.unwrap_or_else(|refusal| PolicyOutcome::Customers(Err(refusal))));

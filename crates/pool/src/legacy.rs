@@ -1,5 +1,5 @@
-//! What only the logs, snapshots and running windows of earlier releases need.
-//! Recorded logs of each release pin its results, so change nothing here.
+//! Code that is needed only for the Raft logs, snapshots and running quota windows of earlier releases. Tests
+//! replay recorded logs of each release and compare the results, so do not change its behaviour.
 
 pub(super) mod caps;
 pub(super) mod contention;
@@ -24,12 +24,14 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
 impl Pool {
-    /// Whether a loan may back a lease after `raft_time`. Such a lease must remain timed.
+    /// Whether any lease may still rely, after `raft_time`, on rate that a region has lent from its reserve.
+    /// Such a lease must keep its fixed expiry.
     #[must_use]
     pub fn has_loans(&self, raft_time: Micros) -> bool {
         self.limits.loans.is_any_running(raft_time)
     }
 
+    /// Brings one bucket's ledger up to the current Raft time, unless the bucket is a quota's.
     fn advance_one(&mut self, bucket: BucketId) {
         let start = self.ledgers.window(bucket).map(|window| window.start);
         let Some(ledger) = self.ledgers.buckets.get_mut(&bucket) else { return };
@@ -39,7 +41,7 @@ impl Pool {
         }
     }
 
-    /// Records the loan that comes with a lease request.
+    /// Records the rate that a region lends to the pool from its reserve, along with a lease request.
     fn lend_reserve(&mut self, LendReserve { request, rate, seen_term, until }: &LendReserve) {
         if self.cluster.has_liveness_leases() || self.valid_window(request, None).is_err() {
             return;

@@ -1,4 +1,5 @@
-//! Read-only queries. Each works on a copy of a ledger, so reading never changes a pool.
+//! Read-only queries of the pool. A *ledger* is the pool's state of one bucket. Queries bring a copy of it up
+//! to date, so reading never changes the pool.
 
 pub(super) mod allotments;
 mod away;
@@ -29,11 +30,13 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
 impl Pool {
-    /// A bucket's capacity. A quota's bucket without a ledger is in the window that runs at `raft_time`.
+    /// The rate and burst that a bucket's pool has to lease. For a quota's bucket without a ledger, that of
+    /// the window that runs at `raft_time`.
     pub(super) fn capacity(&self, id: u32, bucket: BucketId, raft_time: Micros) -> Option<PoolCapacity<'_>> {
         self.capacity_knowing(id, bucket, raft_time, KnownCapacity::default())
     }
 
+    /// Like `capacity`, but uses what the caller has already worked out (`known`).
     fn capacity_knowing<'a>(
         &'a self,
         id: u32,
@@ -58,6 +61,7 @@ impl Pool {
         self.ledger_knowing(id, bucket, raft_time, KnownCapacity::default())
     }
 
+    /// Like `ledger_at`, but uses what the caller has already worked out of the capacity (`known`).
     pub(super) fn ledger_knowing<'a>(
         &'a self,
         id: u32,

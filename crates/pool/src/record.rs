@@ -1,4 +1,9 @@
-//! The pool's record of one region's lease on one bucket.
+//! The pool's record of one region's lease on one bucket. A bucket's *ledger* has one such record per region.
+//!
+//! A region's *store* is its Redis. Its *reserve* is what it may spend without a lease. Its *liveness* is a
+//! deadline that it keeps renewing, and an *incarnation* is one unbroken stretch of that. The *kept part* of
+//! a lease outlasts the incarnation, so that a partitioned region can go on serving. An *allotment* is the
+//! lease of a quota. An *orphaned* lease is one that the region can no longer return, but may still be using.
 
 mod extension;
 mod occupancy;
@@ -27,27 +32,30 @@ use serde::{Deserialize, Serialize};
 pub const REQUEST_AGE_MAX: Micros = Micros::seconds(30);
 
 /// A region's lease on one bucket, as the pool keeps it. The record is also the reply to the lease request:
-/// the region reads it from its local pool, any number of times.
+/// the region reads it from its own copy of the pool, any number of times.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRecord {
     pub region: RegionId,
     pub state: LeaseFlags,
-    /// Counts updates under the same [`Self::seq`].
+    /// How often the pool has added to this lease unasked since it answered the request [`Self::seq`].
     pub push: u32,
+    /// The region's epoch when it sent the request. The epoch rises whenever the region's daemon or store has
+    /// lost its state.
     pub epoch: u64,
-    /// The sequence number of the request that this answers.
+    /// The sequence number of the lease request that this record answers.
     pub seq: u64,
-    /// Liability: the most burst that the region may hold or come to hold.
+    /// The most burst that the region may hold, now or once it has read this record. The pool counts this
+    /// *liability* as taken.
     pub burst: Tokens,
-    /// Liability: the most rate that the region may hold or come to hold.
+    /// The most refill rate that the region may hold, now or once it has read this record.
     pub rate: Rate,
-    /// Liability: the most that the region may hold once its incarnation has ended. At most `burst` and
-    /// `rate`. It falls only to what a prepare step has left in the store.
+    /// The kept part: the most that the region may still use once its liveness has lapsed. At most `burst`
+    /// and `rate`. It falls only to what the region has left in its store when preparing a lease request.
     pub kept: RateAndBurst,
-    /// [`Self::timed_offer`] or [`Self::stated_balance`], by the `tenure`. Snapshots have one number for
-    /// both.
+    /// [`Self::timed_offer`] for a timed lease, and otherwise [`Self::stated_balance`]. They share a field
+    /// because snapshots store one number for both.
     pub(super) offer_or_balance: Tokens,
-    /// The rate that the region should hold after reading this. At most the liability.
+    /// The rate that the region should hold after reading this record. At most `rate`.
     pub offer_rate: Rate,
     /// Tokens granted under `seq`. The count is cumulative, so reading it twice adds nothing.
     pub granted: Tokens,
@@ -55,13 +63,14 @@ pub struct LeaseRecord {
     /// The Raft time at which the pool reclaims a timed lease. A lease tied to an incarnation lasts at least
     /// as long.
     pub expires: Micros,
-    /// The Raft time of the request. The advisory fields and the tombstone expire relative to it.
+    /// The Raft time of the lease request. The advisory fields expire relative to it, and so does the record
+    /// once its lease has ended.
     pub requested_at: Micros,
-    /// Advisory: the request's `demand`.
+    /// Advisory: the rate at which the region's callers ask for tokens, as its lease request stated.
     pub demand: Rate,
     /// Advisory: the region's unmet demand.
     pub need: RegionNeed,
-    /// Advisory: the request's `largest_cost`, and at least one token.
+    /// Advisory: the cost of the largest request that the region has reported, and at least one token.
     pub largest_cost: Tokens,
     pub extra: RecordExtension,
 }
@@ -83,7 +92,7 @@ impl RegionNeed {
         self.0.or_zero()
     }
 
-    /// Notes that the region gets these tokens. A debt stays as it was reported.
+    /// Reduces the unmet demand by `tokens` that the region is granted. A debt stays as it was reported.
     pub(super) fn meet(&mut self, tokens: Tokens) {
         self.0 -= self.wanted().min(tokens);
     }
@@ -95,7 +104,7 @@ pub enum LeaseTenure {
     /// For this many microseconds. The region counts from before it sent the request, the pool from the
     /// entry's stamp. Zero keeps the end of the current lease.
     Timed(u32),
-    /// As long as the region stays live in this incarnation.
+    /// Until the region fails to renew its liveness in time, which ends this incarnation.
     WithLiveness(Incarnation),
     /// Until the quota's window ends. [`LeaseRecord::burst`] is then the total allotted.
     Allotment(CountedReserve),
@@ -113,7 +122,8 @@ impl Default for LeaseTenure {
     }
 }
 
-/// Serialized as one byte, so that snapshots with a plain `live` boolean decode too.
+/// Whether a lease is still live, and why its bucket lacks tokens. Serialized as one byte, so that snapshots
+/// with a plain `live` boolean decode too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
 pub struct LeaseFlags {
@@ -130,9 +140,11 @@ pub enum Shortage {
     /// Callers were waiting for this lease, and the record counts them as served. For a timed lease: the pool
     /// had too few tokens.
     Waits,
-    /// The lease ends with its incarnation, so nobody knows whether its tokens were spent.
+    /// The lease ends unreturned because its region's liveness has ended. Nobody knows whether its tokens
+    /// were spent.
     Forfeit,
-    /// The region has booked a turn, which ends at [`LeaseRecord::expires`].
+    /// The region has booked a turn at using a bucket that is too small to divide. The turn ends at
+    /// [`LeaseRecord::expires`].
     Turn,
 }
 
@@ -174,7 +186,8 @@ impl LeaseRecord {
         matches!(self.tenure, LeaseTenure::Allotment(_))
     }
 
-    /// Whether this is a standing allotment, and its region has sent no lease request in the window.
+    /// Whether the record holds only a standing allotment: the tokens that a region gets in every window
+    /// without asking. False once the region has sent a lease request in this window.
     pub(super) fn is_only_standing(&self) -> bool {
         self.is_allotment() && self.seq == 0
     }
@@ -185,7 +198,8 @@ impl LeaseRecord {
         if let LeaseTenure::WithLiveness(incarnation) = self.tenure { Some(incarnation) } else { None }
     }
 
-    /// Of a timed lease: the burst that the region should hold after reading this, at most the liability.
+    /// The burst that the region should hold after reading this record, at most `burst`. Only for timed
+    /// leases.
     #[must_use]
     pub fn timed_offer(&self) -> Tokens {
         self.offer_or_balance
@@ -195,9 +209,9 @@ impl LeaseRecord {
         self.offer_or_balance = burst;
     }
 
-    /// Of an allotment or a lease tied to an incarnation: the tokens that the region had at its last request,
-    /// and those granted since. Negative in debt. Such a record offers all that it counts, so it needs no
-    /// offer.
+    /// The tokens that the region had at its last lease request, plus those granted since. Negative in debt.
+    /// Only for an allotment or a lease tied to an incarnation. Those always offer all of `burst`, so they
+    /// store no separate offer.
     pub(super) fn stated_balance(&self) -> Tokens {
         self.offer_or_balance
     }
@@ -215,15 +229,16 @@ impl LeaseRecord {
         )
     }
 
-    /// The offer as a store installs it.
+    /// The lease that the region's store should install after reading this record. Its rates are slightly
+    /// reduced to allow for clock drift.
     #[must_use]
     pub fn lease(&self, end: LeaseEnd) -> Lease {
         let ((rate, burst), &Self { seq, push, granted, .. }) = (self.offer(), self);
         Lease { seq, push, granted, burst, rate: rate.discount(DRIFT_PPM), end, kept: self.kept.discounted() }
     }
 
-    /// The tokens that the region had at its last request, and those granted since. Only an allotment's
-    /// include the reserve.
+    /// The tokens that the region had at its last lease request, plus those granted since. For an allotment
+    /// this includes the region's reserve.
     #[must_use]
     pub fn unspent(&self) -> Tokens {
         if let LeaseTenure::Timed(_) = self.tenure { self.granted } else { self.stated_balance().or_zero() }
@@ -247,8 +262,8 @@ impl LeaseRecord {
             (RegionNeed::wanting(self.need.wanted()), self.offer_or_balance.or_zero());
     }
 
-    /// Moves an allotment's balance with the region's `reserve`, as its store does: what is spent stays
-    /// spent.
+    /// Changes an allotment's balance by as much as the region's `reserve` has changed. The region's store
+    /// does the same, so tokens that were spent stay spent.
     pub(super) fn follow_reserve(&mut self, reserve: Tokens) {
         if let LeaseTenure::Allotment(counted) = &mut self.tenure
             && let Some(before) = counted.tokens()
@@ -264,7 +279,7 @@ impl LeaseRecord {
         counted.tokens().unwrap_or_default()
     }
 
-    /// Notes that the region's reserve is gone, so that its size no longer matters.
+    /// Notes that the region's reserve is gone, so that later changes of its size leave the balance alone.
     pub(super) fn lose_reserve(&mut self) {
         if let LeaseTenure::Allotment(counted) = &mut self.tenure {
             *counted = CountedReserve::NONE;
@@ -288,7 +303,7 @@ impl LeaseRecord {
         (self.state.shortage == Shortage::Turn && self.tied_incarnation().is_some()).then_some(self.expires)
     }
 
-    /// Whether the region's turn runs at `raft_time`, or is to come.
+    /// Whether the region has booked a turn at the bucket that has not ended by `raft_time`.
     pub(super) fn is_booked(&self, raft_time: Micros) -> bool {
         self.turn_end().is_some_and(|end| end > raft_time)
     }
@@ -303,8 +318,8 @@ impl LeaseRecord {
         RateAndBurst { rate: self.rate, burst: self.burst }
     }
 
-    /// Once the lease's incarnation is over, sets a fixed expiry for the parts that do not outlast it.
-    /// Idempotent.
+    /// Once the region's liveness has lapsed or ended, gives the lease a fixed expiry. Its kept part may last
+    /// longer. Idempotent.
     pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, Some(incarnation)) = (capacity.liveness, self.tied_incarnation()) else { return };
         let fate = lives.fate(self.region, incarnation);
@@ -316,8 +331,8 @@ impl LeaseRecord {
         let is_forfeit = self.holds_any() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
         match fate {
             IncarnationFate::Kept if kept.is_any() => {
-                // Unread tokens go with the burst that they came in. Beside the kept part they would pass
-                // for a refund, and be granted again.
+                // Drop the unread tokens together with the burst that holds them. If they stayed on the
+                // record, the pool would take them for a refund and grant them again.
                 self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
                 let halved = RateAndBurst { rate: self.rate.percent(50), burst: self.burst.percent(50) };
                 self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
@@ -335,8 +350,8 @@ impl LeaseRecord {
         (self.tenure, self.offer_or_balance, self.expires) = (LeaseTenure::default(), self.burst, until);
     }
 
-    /// Shortens a token bucket's forfeited and orphaned leases to the time by which the region's former
-    /// leases are now known to have ended.
+    /// Brings forward the expiry of a token bucket's forfeited and orphaned leases, once the pool knows when
+    /// the region's store stopped using its former leases.
     pub(super) fn end_with_former_data(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, region) = (capacity.liveness, self.region);
         if self.state.shortage == Shortage::Forfeit && self.timed_end().is_some() {
@@ -347,8 +362,8 @@ impl LeaseRecord {
         }
     }
 
-    /// Ends a timed lease of permits if the region has gone away, or its liveness has lapsed, since it
-    /// requested the lease.
+    /// Ends a timed lease of permits (concurrency slots) early if the region has become unreachable, or its
+    /// liveness has lapsed, since it requested the lease.
     pub(super) fn end_with_liveness(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
         let away = capacity.away_from(self.region).filter(|from| *from <= raft_time);
         let ends = away.into_iter().chain(capacity.liveness.lapsed_at(self.region));
@@ -358,14 +373,14 @@ impl LeaseRecord {
         }
     }
 
-    /// How long before `raft_time` the lease was forfeit, if that may still be why the pool lacks tokens.
+    /// The time from the expiry of a forfeited (unreturned) lease to `raft_time`. `None` if the lease was not
+    /// forfeited, or too long ago to explain why the pool lacks tokens.
     pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
         let since = (raft_time - self.expires).or_zero();
         (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
-    /// How long before `raft_time` this lease or an earlier one was forfeit, if that may still be why the
-    /// pool lacks tokens.
+    /// Like [`Self::forfeit_since`], but also considers an earlier lease of the region that ended unreturned.
     pub(super) fn loss_since(&self, raft_time: Micros) -> Option<Micros> {
         let earlier = self.extra.orphan().and_then(OrphanedLease::ended_at);
         self.forfeit_since(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))
@@ -382,7 +397,8 @@ impl LeaseRecord {
         (self.offer_rate, self.offer_or_balance) = (rest.rate, self.offer_or_balance.min(rest.burst));
     }
 
-    /// Whether this is an allotment to the data that the region's store has had since epoch `since`.
+    /// Whether this record is an allotment that was made in epoch `since` or later. Callers pass the first
+    /// epoch of the store's present data, to leave out allotments that were lost.
     pub(super) fn is_allotment_since(&self, since: u64) -> bool {
         self.is_allotment() && self.epoch >= since
     }
@@ -393,7 +409,7 @@ impl LeaseRecord {
         (self.need.owed() - self.granted).max(-self.stated_balance()).or_zero()
     }
 
-    /// What refill has left of the debt at `raft_time`, and the rate of that refill.
+    /// The debt that refill has not yet paid off at `raft_time`, and the rate of that refill.
     pub(super) fn debt_at(&self, raft_time: Micros, capacity: &PoolCapacity<'_>) -> (Tokens, Rate) {
         let rate = (capacity.share_of(self.region).rate + self.offer_rate).discount(DRIFT_PPM);
         ((self.debt() - rate.during((raft_time - self.requested_at).or_zero())).or_zero(), rate)

@@ -1,17 +1,20 @@
-//! Standing allotments: tokens that a region has in every window of a short quota, so that none starts cold.
+//! Standing allotments: tokens that a region gets in every window of a short quota without asking. Its first
+//! requests in a window then need not wait for a lease.
 //!
-//! The pool takes them out of a window when it opens the window's ledger. The region reads them from its
-//! local pool, and its store adds them once to the window's bucket. From there on they are an ordinary
-//! allotment.
+//! The pool deducts these tokens when it opens the window's ledger (its record of who holds what). The region
+//! reads them from its own copy of the pool, and its store (its Redis) adds them once to the window's bucket.
+//! From then on they are like any tokens that the region has requested.
 //!
-//! A region uses one only in windows that start before its *cover*, a cluster time that each renewal of its
-//! liveness moves on. So the pool needs no consent to reduce one: it counts the former amount up to the
-//! current cover, and a region that reads a later cover has read the reduction too.
+//! A region uses a standing allotment only in windows that start before its *cover*. The cover is a cluster
+//! time that advances whenever the region renews its liveness (its heartbeat). So the pool needs no consent
+//! to reduce an allotment: it counts the former amount up to the current cover, and a region that reads a
+//! later cover has read the reduction too. An allotment's *kept part* applies for an hour beyond the cover,
+//! so that a partitioned region can go on serving.
 //!
-//! A bucket's limit may fall without a change of the policy, with a customer's plan or an override. So a
-//! region takes at most the pool's part of the limit that it goes by, less what its local pool counts for the
-//! others. The region with the latest copy counts at least what each other takes, so together they stay
-//! within its limit.
+//! A bucket's limit may fall without a change of the policy, through a customer's plan or an override. So a
+//! region takes at most the pool's part of the limit as it knows it, less what its copy of the pool counts
+//! for the other regions. The region with the latest copy counts at least what each of the others takes.
+//! Together they therefore stay within the limit that this region knows.
 //!
 //! Leasing short windows as slots that free at the window's end would keep the bound too, but replace
 //! nothing. Top-ups, overrides, corrections and debts belong to one window, so each would still need its
@@ -35,18 +38,21 @@ use std::collections::BTreeMap;
 
 pub(super) use holders::{AllotmentSizing, DivisionVersion};
 
-/// How long all covers stop advancing after a lease request that did not name its bucket.
+/// How long no region's cover advances after a lease request that lacked its bucket's id without a window.
+/// Only earlier releases send such requests.
 const PAUSE: Micros = Micros::seconds(600);
-/// The time for one sweep of all buckets, and the most that one step reads.
+/// The time that one sweep for idle allotments takes to visit all buckets.
 const SWEEP_TIME: Micros = Micros::seconds(600);
+/// The most buckets that one step of the sweep visits.
 const SWEEP_STEP_MAX: usize = 4_096;
-/// Short of memory, a request ends the allotments of this many buckets, unless they are younger than a
-/// window.
+/// When memory is short, each request for a standing allotment visits this many buckets. It ends those of
+/// their allotments that no region has asked for within the last window.
 const SAVING_STEP: usize = 4;
-/// The memory of a bucket with one holder, and again of its kept part.
+/// The approximate memory for a bucket in which one region has a standing allotment. A kept part takes as
+/// much again.
 const BUCKET_BYTES: usize = 112;
 
-/// The standing allotments of all buckets. Their keys are the ids without a window.
+/// The standing allotments of all buckets, keyed by the bucket's id without a window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StandingAllotments {
     buckets: LedgerMap<Holders>,
@@ -97,8 +103,9 @@ impl StandingAllotments {
         }
     }
 
-    /// Lets the covers run out. The logs of earlier releases have lease requests that name no bucket, and the
-    /// pool can open a window by its id alone only if no standing allotment applies to it.
+    /// Stops the regions' covers from advancing for a while, so that all standing allotments run out. The
+    /// logs of earlier releases have lease requests that give only the id of one window. The pool can open a
+    /// window from that id alone only if no standing allotment applies to it.
     pub(super) fn pause(&mut self, raft_time: Micros) {
         self.paused_until = raft_time + PAUSE;
     }
@@ -112,7 +119,7 @@ impl StandingAllotments {
         self.buckets.len() > 0 && self.covers.0.keys().any(applies)
     }
 
-    /// The most that each region may take of the bucket in this window.
+    /// The most standing tokens that each region may take in this window of the bucket `name`.
     pub(super) fn counted(&self, name: BucketId, window: Window) -> impl Iterator<Item = (RegionId, Tokens)> {
         let all = self.buckets.get(&name).into_iter().flat_map(move |holders| holders.counted_in(window));
         let covered = move |(region, tokens): (RegionId, Tokens)| {
@@ -131,7 +138,8 @@ impl StandingAllotments {
         if self.covers.keeps(region, window) { kept } else { Tokens::ZERO }
     }
 
-    /// What the region may take of a window, if the policy has this `revision` and the window this `pool`.
+    /// The standing tokens that the region `me` may take in a window. `revision` identifies how the policy's
+    /// limit is divided now, and `pool` is the pool's part of the window.
     pub(super) fn usable(
         &self,
         (name, window): (BucketId, Window),
@@ -171,7 +179,8 @@ impl StandingAllotments {
         bucket.enlarge(ask, sizing, active);
     }
 
-    /// Lets a bucket's allotments follow its limit and its policy. Without a `sizing` they end.
+    /// Shrinks a bucket's standing allotments to fit its present limit and policy. Without a `sizing` they
+    /// end.
     pub(super) fn fit(&mut self, name: BucketId, sizing: Option<AllotmentSizing>, now: Micros) {
         let Some(holders) = self.buckets.get_mut(&name) else { return };
         let mut bucket = BucketResizer { name, holders, kept: &mut self.kept, covers: &self.covers, now };
@@ -188,7 +197,8 @@ impl StandingAllotments {
         }
     }
 
-    /// Ends idle allotments, of as many buckets as are due after `elapsed`. Returns them with their policies.
+    /// Ends idle standing allotments in the next buckets of the sweep, as many as are due after the time
+    /// `elapsed`. Returns the visited buckets with their policy ids.
     pub(super) fn sweep(&mut self, elapsed: Micros, now: Micros) -> Vec<(u32, BucketId)> {
         let all = i64::try_from(self.buckets.len()).unwrap_or(i64::MAX);
         let due = usize::try_from(elapsed.mul_div(all, SWEEP_TIME.0).0).unwrap_or(0);
@@ -200,7 +210,7 @@ impl StandingAllotments {
         swept
     }
 
-    /// Visits the next `count` buckets, and drops those that `retain` refuses.
+    /// Visits the next `count` buckets of the sweep, and drops those for which `retain` returns false.
     fn walk(&mut self, count: usize, now: Micros, mut retain: impl FnMut(&mut BucketResizer<'_>) -> bool) {
         let (mut last, mut empty) = (None, Vec::new());
         let after = self.sweep_after.filter(|_| self.buckets.after(self.sweep_after).next().is_some());
@@ -215,7 +225,8 @@ impl StandingAllotments {
         empty.iter().for_each(|name| self.buckets.remove(name));
     }
 
-    /// The regions that should send an [`AckKept`], each with its `reductions`.
+    /// The regions that should acknowledge reductions of their kept parts with an [`AckKept`], each with the
+    /// number to send as `reductions`.
     pub(super) fn awaited(&self, now: Micros) -> impl Iterator<Item = (RegionId, u64)> {
         self.kept.awaited(now)
     }

@@ -1,5 +1,6 @@
-//! The stored and sent forms of operations and of the pool. Decoding converts every older form to today's
-//! types, and encoding picks the oldest form that can express the value, which earlier releases can read.
+//! The encodings of log operations and of the pool's snapshots, on disk and between regions. Decoding
+//! converts every older encoding to today's types. Encoding picks the oldest form that can express the value,
+//! so that earlier releases can read it.
 
 mod ops;
 mod snapshots;

@@ -1,4 +1,6 @@
-//! Allotments of quotas. Each token of a window exists once, and belongs either to one region or to the pool.
+//! Allotments: the tokens that the pool hands a region from a quota's window. Each token of a window exists
+//! once, and belongs either to one region or to the pool. A region spends them from its *store* (its Redis),
+//! along with its *reserve*, the tokens that it has without asking.
 //!
 //! **Protocol.** A lease request reports one number, [`LeaseRequest::held_burst`]: the region's total
 //! allotment minus its returns, as its store counts it. The pool keeps the same count. If the pool's count is
@@ -28,13 +30,14 @@ use quorate_quota::amount::{Micros, Scale, Tokens};
 /// few seconds' worth of tokens at a time.
 const ACTIVE_WINDOW: Micros = Micros::seconds(10);
 
-/// An unmet shortfall counts for this long. By then the callers have given up or the region has requested
-/// again.
+/// How long the pool remembers tokens that waiting callers lacked and did not get. By then the callers have
+/// given up or the region has requested again.
 const SHORTFALL_TTL: Micros = Micros::seconds(1);
-/// A spike allotment never exceeds this percentage of the remaining quota.
+/// The extra tokens allotted for a possible traffic spike never exceed this percentage of the remaining
+/// quota.
 const SPIKE_CEILING_PERCENT: i64 = 80;
-/// The usual spike allotment. It is small, so a region that is partitioned right afterwards strands few
-/// tokens.
+/// The usual allotment for a possible traffic spike, as a percentage of the remaining quota. It is small, so
+/// a region that is partitioned right afterwards strands few tokens.
 const SPIKE_USUAL_PERCENT: i64 = 12;
 /// A spike allotment covers at least this many requests, if the ceiling allows.
 const SPIKE_REQUESTS_MIN: i64 = 64;
@@ -46,7 +49,8 @@ pub(crate) struct WindowFacts {
     pub(crate) is_budget: bool,
     /// The region's store still has its reserve for this window.
     pub(crate) has_reserve: bool,
-    /// The pool may allot this much beyond its level, because regions that are away hold it.
+    /// The tokens that unreachable regions hold and that others may use. The pool may allot this much beyond
+    /// its own level.
     pub(crate) held_by_away: Tokens,
 }
 
@@ -129,6 +133,8 @@ pub(crate) fn allot_standing(
     ledger.level.tokens -= tokens;
 }
 
+/// The tenure of a new allotment. It records the size of the region's reserve if the balance must follow
+/// changes of that size.
 fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> LeaseTenure {
     let follows = has_reserve && capacity.has_layout() && capacity.feature_level >= KEEPS_BALANCES;
     let reserve = CountedReserve::of(capacity.share_of(region).burst);
@@ -158,7 +164,8 @@ pub(crate) fn available_to(capacity: &PoolCapacity<'_>, ledger: &Ledger, region:
     (ledger.level.tokens - others.map(missing).sum()).or_zero()
 }
 
-/// The allotment for a region that needs `lacks` tokens, `shortfall` of them for waiting callers.
+/// How many tokens to allot to a region that needs `lacks` tokens, `shortfall` of them for waiting callers.
+/// `left` is what the pool has available for it.
 fn share(
     (ledger, scale): (&Ledger, Scale),
     (region, left): (RegionId, Tokens),

@@ -1,4 +1,4 @@
-//! Types and steps that all allocators share.
+//! Types and steps that are shared by the code that grants leases for each kind of limit.
 
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
@@ -6,7 +6,7 @@ use crate::ledger::Breach;
 use crate::record::{LeaseRecord, LeaseTenure, RegionNeed};
 use quorate_quota::amount::{MICROS_PER_TOKEN, Micros, Rate, Tokens};
 
-/// The pool's offer to one region.
+/// The lease that the pool offers one region: refill rate, burst, tokens and duration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Allocation {
     pub(crate) rate: Rate,
@@ -40,12 +40,12 @@ pub(crate) fn note_demand(
     record.largest_cost = largest_cost.clamp(one, capacity.division.burst.max(one));
 }
 
-/// Writes an allocation into the record.
+/// Writes a timed lease into the region's record.
 ///
-/// The liability stays at the larger of held and offered until the region's next request confirms that it
-/// shrank. Tokens in transit add to the held burst, because the region can meanwhile refill to its old cap
-/// and spend that. The expiry never precedes `older`, because the region may use its previous lease until it
-/// reads this record.
+/// The pool keeps counting the larger of the old and the new lease, until the region's next request confirms
+/// that it shrank. Tokens in transit add to the held burst, because the region can meanwhile refill to its
+/// old cap and spend that. The expiry never precedes `older`, the end of the previous lease, because the
+/// region may use that lease until it reads this record.
 pub(crate) fn write(record: &mut LeaseRecord, now: Micros, older: Micros, allocation: &Allocation) {
     record.set_timed_offer(allocation.burst);
     record.offer_rate = allocation.rate;

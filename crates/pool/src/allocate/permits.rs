@@ -1,9 +1,10 @@
-//! Allocation of permits, whose leases have burst but neither rate nor tokens.
+//! Leases permits, the slots of a concurrency limit, to regions. Such a lease has only a burst, which is its
+//! number of permits, and neither rate nor tokens.
 //!
 //! Every unleased permit is available, so the pool's level equals its free burst. The pool offers a region
-//! less than it holds only after the limit shrinks. A region with idle permits sees in its local pool that
-//! another region waits, and returns them. The pool then pushes them to the waiting region.
-//! [`quorate_quota::counted`] enforces the limit in the stores.
+//! less than it holds only after the limit shrinks. A region with idle permits sees in its copy of the pool
+//! that another region waits, and returns them. The pool then *pushes* them to the waiting region: it grants
+//! them without a new request. [`quorate_quota::counted`] enforces the limit in each region's Redis.
 
 use super::offer::{Allocation, LeaseEffect, max_min, note_demand, write};
 use crate::capacity::PoolCapacity;
@@ -89,11 +90,12 @@ fn distribute(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, requester: Regio
     pushed
 }
 
+/// The permits that the record's region wants to hold. Zero if it has reported no demand.
 fn wants(record: &LeaseRecord) -> Tokens {
     if record.demand.is_positive() { record.need.wanted() } else { Tokens::ZERO }
 }
 
-/// The region's recent unmet demand.
+/// The permits that the region has recently asked for and not been offered.
 pub(crate) fn unmet_demand(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let recent = ledger.at - record.requested_at < RETRY_WINDOW;
     if recent { (wants(record) - record.timed_offer()).or_zero() } else { Tokens::ZERO }
@@ -103,6 +105,7 @@ fn orphaned_burst(record: &LeaseRecord) -> Tokens {
     record.extra.orphan().map_or(Tokens::ZERO, |orphan| orphan.burst)
 }
 
+/// The region's max-min fair share of `whole` permits, given each record's `need`.
 fn share(whole: Tokens, ledger: &Ledger, region: RegionId, need: impl Fn(&LeaseRecord) -> Tokens) -> Tokens {
     let shares = max_min(whole.0, ledger.records.iter().map(|r| need(r).0));
     let mut all = ledger.records.iter().zip(shares);

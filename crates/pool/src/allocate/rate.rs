@@ -1,11 +1,13 @@
-//! Leases of token buckets. A lease is one fraction of the pool, of its rate and its burst alike, and lasts
-//! until its region returns it or its [incarnation](crate::liveness) ends.
+//! Leases parts of a token bucket's pool to regions. A lease has the same fraction of the pool's rate as of
+//! its burst. It lasts until its region returns it or stops renewing its [liveness](crate::liveness).
 //!
-//! A [sole](crate::sole) region also gets all other rate, and all empty burst.
+//! If [only one region](crate::sole) serves, it also gets the rest of the rate, and all burst that holds no
+//! tokens.
 //!
-//! The pool only ever adds to what a region says it holds, and only from what is free. Tokens travel with
-//! burst that can hold them. What a region requests and is not granted stays on its record as a *claim*: the
-//! holders see it in their own copies of the pool and give something back, which the same entry passes on.
+//! The pool only ever adds to what a region says it holds, and only from what is free. Tokens are granted
+//! together with burst that can hold them. What a region requests and is not granted stays on its lease
+//! record as a *claim*. The other regions see the claim in their own copies of the pool and return something.
+//! The pool then *pushes* that to the claiming region in the same log entry, without a new request.
 
 use super::offer::{LeaseEffect, max_min, note_demand};
 use super::{refunds, turns};
@@ -19,12 +21,13 @@ use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, RateAndBurst};
 
-/// A claim counts for this long. A region that is silent for longer may be partitioned, and would keep what
-/// it gets until its liveness lapses.
+/// How long the pool tries to serve a region's unmet request. A region that is silent for longer may be
+/// partitioned, and would keep what it gets until its liveness lapses.
 const CLAIM_TTL: Micros = Micros::millis(1_500);
-/// Rate is pushed only this soon after a claim. It costs the others far more than tokens if it is stranded.
+/// Rate that becomes free goes to a region only this soon after its lease request. Rate that is stranded in a
+/// partitioned region costs the others far more than stranded tokens.
 const SHARE_TTL: Micros = Micros::millis(700);
-/// A fair share is this much of a region's demand, if the pool has enough for all.
+/// A region's fair share of the rate is this percentage of its demand, if the pool has enough for all.
 const HEADROOM_PERCENT: i64 = 125;
 
 /// Takes back what the region releases, and divides what is free among all regions' claims.
@@ -38,8 +41,8 @@ pub(crate) fn answer(
     let is_sole = capacity.is_sole() && sender.is_active;
     let booking =
         booking.map(|booking| turns::deduplicate_booking(capacity, ledger, request.region, booking));
-    // After a limit is lowered, the pool's level may exceed its free burst. That overflow goes into the lease
-    // like a refund.
+    // After a limit is lowered, the pool may have more tokens than its free burst can hold. If only one
+    // region serves, the excess goes into its lease like a refund.
     let overflow = (ledger.level.tokens - ledger.free(capacity).1.or_zero()).or_zero();
     let (now, before) = (ledger.at, ledger.level.tokens);
     let released = ledger.release(capacity, request, sender)?;
@@ -73,7 +76,8 @@ pub(crate) fn answer(
     let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
         // The requester's record shows its debt only once the grant is known.
         let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
-        // A sole region's store refills the rest of a request's cost, so a partial grant helps it.
+        // If only one region serves, refill there makes up the rest of a request's cost, so a partial grant
+        // helps.
         let regions_to_skip = regions_to_skip(ledger, (is_debtor || is_sole).then_some(request.region));
         serve_claims(capacity, ledger, (request.region, claims(request.want)), &regions_to_skip)
     });
@@ -107,7 +111,8 @@ pub(crate) fn answer(
     Some(LeaseEffect { regions, balance })
 }
 
-/// Whether callers wait for more than the region has. The request's level counts them as served.
+/// `Waits` if callers in the region wait for more tokens than it has. The lease request's `level` already has
+/// their cost deducted.
 fn shortage(capacity: &PoolCapacity<'_>, request: &LeaseRequest, debt: Tokens) -> Shortage {
     let lacks = -request.level - capacity.share_of(request.region).burst;
     if capacity.feature_level >= EXPLAINS_SHORTAGES && lacks > debt {
@@ -134,8 +139,8 @@ pub(crate) fn take_back(ledger: &mut Ledger, request: &LeaseRequest, since: u64)
     true
 }
 
-/// Grants what is free, max-min fair among the claims. The requester wants to hold a burst of `want`. Returns
-/// the requester and the other regions served.
+/// Divides the free burst and tokens max-min fairly among the regions with unmet requests. The requester
+/// wants to hold a burst of `want`. Returns the requester and the other regions served.
 fn serve_claims(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -186,9 +191,10 @@ fn serve_claims(
     regions
 }
 
-/// The regions to skip in this grant: they claim only tokens, and the pool cannot complete their next request
-/// once earlier claims are served. A partial grant would admit nobody there, but it does pay part of a debt.
-/// The `exempt` region is never skipped: it has a debt, or is the only region.
+/// The regions that get nothing this time, because a partial grant would admit no request there. They ask
+/// only for tokens, and after earlier claims the pool has too few for their next request. A region in debt is
+/// never skipped, since any grant pays part of the debt. Nor is `exempt`, which has a debt or is the only
+/// region.
 fn regions_to_skip(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
     let mut claims: Vec<_> = ledger.records.iter().filter(|record| record.demand == Rate::ZERO).collect();
     claims.sort_by_key(|record| record.requested_at);
@@ -202,8 +208,8 @@ fn regions_to_skip(ledger: &Ledger, exempt: Option<RegionId>) -> Vec<RegionId> {
     claims.into_iter().map(|record| record.region).collect()
 }
 
-/// Adds free `burst` to the region's lease, with its part of the rate and these `tokens`. Returns the region
-/// if it is not the requester, so that the grant is a push.
+/// Adds free `burst` to the region's lease, with the matching part of the rate and these `tokens`. Returns
+/// the region if it is not the requester, and so must be told of the grant.
 pub(super) fn lease(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -226,8 +232,8 @@ pub(super) fn lease(
 }
 
 fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens, lacked_in_reserve: Tokens) {
-    // A claim includes the debt, which is paid first. Waiting callers spend the rest of it. What
-    // then fills the reserve is out of other regions' reach.
+    // The granted tokens pay the debt first, then serve the waiting callers, and then refill the region's
+    // reserve. Other regions can get none of those back.
     let lacked = ((record.need.wanted() + lacked_in_reserve).min(tokens) - record.debt()).or_zero();
     record.rate += rate;
     record.offer_rate = record.rate;
@@ -242,7 +248,7 @@ pub(crate) fn is_claiming(ledger: &Ledger, record: &LeaseRecord) -> bool {
     ledger.at - record.requested_at < CLAIM_TTL
 }
 
-/// Whether the record's region asked so recently that rate which comes free is pushed to it.
+/// Whether the record's region asked so recently that the pool still grants it rate that becomes free.
 pub(crate) fn awaits_share(ledger: &Ledger, record: &LeaseRecord) -> bool {
     ledger.at - record.requested_at < SHARE_TTL
 }
@@ -257,8 +263,9 @@ pub(crate) fn unmet_claim(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     }
 }
 
-/// The fair shares of the pool's rate for these demands, with as much headroom as it can spare. They are
-/// max-min fair among the regions, or else by their [`demand_mix`].
+/// Each region's fair share of the pool's rate for these demands, with as much headroom as the pool can
+/// spare. Shares are max-min fair among the regions. If regions report their demand by tenant, [`demand_mix`]
+/// divides the rate instead.
 pub(crate) fn fair_rates<'a>(
     capacity: &PoolCapacity<'_>,
     demands: impl Iterator<Item = (RegionId, RegionDemand<'a>)> + Clone,

@@ -1,8 +1,9 @@
-//! Finds room for the refunds that have overflowed a region's token bucket.
+//! Places refunded tokens that do not fit into their region's part of a token bucket.
 //!
-//! A charge leaves empty burst behind. By the time of its refund, that burst may be in the pool or in any
-//! lease. So the pool takes what it can hold, and grants the rest to the leases, as tokens without burst. A
-//! store drops what exceeds its capacity, so a wrong guess at its room cannot break the bound.
+//! A charge empties some of the bucket's burst. By the time of its refund, that empty burst may be in the
+//! pool or in any region's lease. So the pool takes the tokens that it can hold, and grants the rest to the
+//! leases without adding burst. A region's Redis drops what exceeds its capacity, so a wrong guess at its
+//! room cannot exceed the limit.
 
 use crate::capacity::PoolCapacity;
 use crate::entry::{LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS};
@@ -12,12 +13,13 @@ use crate::record::LeaseRecord;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 
-/// A store installs no grant later than a minute after its lease request. This allows for the grant's time in
-/// transit.
+/// Refunded tokens go only to regions whose last lease request is younger than this. A region installs no
+/// grant later than a minute after its request, and the grant needs time to travel.
 const INSTALLS_WITHIN: Micros = Micros::seconds(55);
 
-/// The tokens to refund: the request's `refund`, unless a correction that the region has yet to take replaces
-/// it, plus earlier refunds that were granted to the region and that it has not read.
+/// The tokens to refund with this lease request. They are the request's own `refund`, plus earlier refunds
+/// that were granted to the region and that it has not read. The request's own refund is dropped if the
+/// region has yet to apply an operator's correction, which replaces it.
 pub(super) fn due(
     capacity: &PoolCapacity<'_>,
     refund: Tokens,
@@ -46,8 +48,8 @@ pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refu
     (offered - ledger.level.tokens).min(refund)
 }
 
-/// Grants the refunded tokens that are `left` to the leases, first to that of the answered `request`. Adds
-/// the receiving regions to `served`.
+/// Grants the refunded tokens that the pool had no room for (`left`) to the regions' leases, normally first
+/// to the region that sent `request`. Adds the receiving regions to `served`.
 pub(super) fn add_to_leases(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,

@@ -1,5 +1,7 @@
-//! Leases of sliding limits. A lease is a number of slots, without rate or tokens, and lasts as long as the
-//! region's liveness, like that of a token bucket. [`Occupancy`] says how the pool counts it.
+//! Leases the slots of a sliding-window limit to regions. Each admitted token occupies one *slot* for the
+//! length of the window. A lease has neither rate nor tokens, and lasts as long as the region renews its
+//! liveness (its heartbeat). [`Occupancy`] says how the pool counts it. A *claim* is a region's unmet request
+//! for slots.
 //!
 //! A busy region would reuse its slots indefinitely. So a region that has more slots than a *starved* one
 //! (which keeps denying requests) gives up some occupied slots. When they become free, the pool briefly saves
@@ -51,6 +53,7 @@ fn leased(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
     ledger.records.iter().filter(|record| ledger.counts(capacity, record)).map(|record| record.burst).sum()
 }
 
+/// Writes a lease request's figures into the region's record, including when its occupied slots become free.
 fn note_request(
     record: &mut LeaseRecord,
     capacity: &PoolCapacity<'_>,
@@ -62,14 +65,14 @@ fn note_request(
     (record.requested_at, record.demand, record.largest_cost) = (now, request.demand, request.largest_cost);
     record.kept = record.kept.at_most(record.held()).at_most(op.keeping.own);
     record.need = RegionNeed::wanting(request.shortfall);
-    // The store lengthens its spans to allow for a fast clock. The Raft clock never runs fast, so take that
-    // margin out.
+    // The region's store lengthens its durations to allow for a fast clock. The Raft clock never runs fast,
+    // so take that margin out.
     let on_raft_clock =
         |time: Micros| now + time.mul_div(1_000_000, DRIFT_PPM.saturating_add(1_000_000)) + Micros(1);
     let is_starved = op.is_denying && (request.shortfall.is_positive() || before.starved_since.is_some());
     let reported = Forecast::of(op.forecast.steps()).converted(on_raft_clock);
     let reserve = if op.has_reserve { capacity.share_of(request.region).burst } else { Tokens::ZERO };
-    // The store may have yet to occupy its part of a correction.
+    // The store may not yet have occupied the slots that an operator's correction assigns to it.
     let lacks_correction = sender.correction != PendingCorrection::None
         && capacity.feature_level >= COUNTS_CORRECTED_SLOTS
         && (reported.occupied_at(now) - reserve).or_zero() < before.above_reserve;
@@ -81,8 +84,8 @@ fn note_request(
         has_reserve,
         awaited: op.waiting,
         starved_since: is_starved.then(|| before.starved_since.unwrap_or(now)),
-        // A store frees slots before its record does. By the old count, `advance_slots` still saves those
-        // that the region has given up.
+        // The store frees slots before this record does. Keeping the old count lets `advance_slots` notice
+        // the slots that the region has given up, and save them for starved regions.
         above_reserve: before.above_reserve,
         saved: before.saved,
         ..Occupancy::default()
@@ -135,14 +138,14 @@ fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, 
     }
 }
 
-/// How much the region's lease may grow. Slots that it has occupied are its own to lease again.
+/// How many slots the region's lease may grow by. It may lease again the slots that it still occupies.
 pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: RegionId) -> Tokens {
     let (_, free) = ledger.free(capacity);
     let own = ledger.record(region).map_or(Tokens::ZERO, |record| record.counted_slots() - record.burst);
     if ledger.frozen { Tokens::ZERO } else { free + own - saved_for_others(capacity, ledger, region).0 }
 }
 
-/// The free slots that the region must leave to starved ones, and until when.
+/// The free slots that this region must leave to starved regions, and until when.
 pub(crate) fn saved_for_others(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
@@ -156,8 +159,9 @@ pub(crate) fn saved_for_others(
     (tokens.min(ledger.free(capacity).1).or_zero(), saved().map(|(_, until)| until).max().unwrap_or_default())
 }
 
-/// The slots that the region of `own` should give up if the region of `other` is starved. Each step doubles
-/// the starved region's part, until both are even. Regions without a slot take turns.
+/// How many slots the region with the record `own` should give up to the region with the record `other`. Zero
+/// unless that region is starved. Each step doubles the starved region's part, until both parts are equal. If
+/// there are too few slots for both, they take turns.
 pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
     let starved_since = |record: &LeaseRecord| record.extra.slots()?.starved_since;
     let part =

@@ -1,6 +1,6 @@
-//! Regions take turns at a token bucket that is too small to divide. A region books its turn behind all
-//! others, and gets whatever is free once it is first. Bookings are advisory: a lease shrinks only when its
-//! region returns it.
+//! Lets regions take turns at a token bucket that is too small to divide among them. A *turn* is a span of
+//! time in which one region gets whatever is free in the pool. Each region books its turn behind all others.
+//! Bookings are advisory: a lease shrinks only when its region returns it.
 
 use super::rate;
 use crate::capacity::PoolCapacity;
@@ -12,11 +12,12 @@ use quorate_quota::amount::{Micros, Tokens};
 
 /// The longest turn that a region can book.
 const TURN_MAX: Micros = Micros::seconds(8);
-/// A region without a turn is served if it has asked within this time, which spans a usual turn.
+/// A region that has booked no turn still gets a small lease if it has asked within this time, which is
+/// longer than a usual turn.
 const ASKED_WITHIN: Micros = Micros::seconds(5);
 
-/// Turns a new `booking` into `Same` if the region already has a turn. A retried request repeats its booking,
-/// which would otherwise move the region back and give the time in between to another.
+/// Replaces `booking` with `Same` if the region already has a turn. A retried request repeats its booking,
+/// which would otherwise move the region to the back of the queue and give its time to another.
 pub(super) fn deduplicate_booking(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
@@ -47,13 +48,14 @@ pub(crate) fn booked<'a>(
     })
 }
 
-/// When a turn that is booked now begins.
+/// The end of the last booked turn, which is when a turn booked now would begin.
 pub(crate) fn last_end(capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Micros {
     booked(capacity, ledger).map(|record| record.expires).fold(ledger.at, Micros::max)
 }
 
-/// The most burst for a `region` without a turn: an equal part of what the largest request of a booked region
-/// leaves. Zero if that part and the reserve cannot hold the region's own `cost`.
+/// The most burst that a `region` may hold while others take turns. Room is left for the largest request of
+/// any region with a turn, and the rest is divided equally. Zero if that part plus the region's reserve
+/// cannot hold its own request's `cost`.
 pub(crate) fn burst_without_turn(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
@@ -65,8 +67,8 @@ pub(crate) fn burst_without_turn(
     if part + capacity.share_of(region).burst >= cost { part } else { Tokens::ZERO }
 }
 
-/// Grants a little to the regions without a turn, and the rest to the one whose turn it is. Returns the
-/// requester and the other regions served, or `None` if no turn is booked.
+/// Grants a small lease to each region without a turn, and the rest to the region whose turn it is. Returns
+/// the requester and the other regions served, or `None` if no turn is booked.
 pub(super) fn serve(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,

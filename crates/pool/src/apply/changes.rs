@@ -1,7 +1,8 @@
-//! Founding, and changes of policies and members.
+//! Founds the cluster, and applies changes of its policies, regions and witnesses.
 //!
-//! Each change advances the ledgers twice. The first pass refills them under the old capacity, and the second
-//! clips them to the new one.
+//! Each change creates a policy *version*. The version *settles* once all regions have acknowledged it and
+//! older leases have run out. A *ledger* is the pool's state of one bucket. Each change brings the ledgers up
+//! to date twice: first to refill them under the old capacity, and then to clip them to the new one.
 
 use crate::Pool;
 use crate::cluster::Cluster;
@@ -44,7 +45,7 @@ impl Pool {
         Some(PolicyOutcome::Set(self.version()))
     }
 
-    /// Replaces the policies and records the change, once all members keep an audit trail.
+    /// Replaces the policies. Records the change in the audit trail, if the cluster's feature level has one.
     pub(crate) fn change_policies(&mut self, set: &SetPolicies, note: &ChangeNote, applied: &mut Applied) {
         let list =
             |policies: &Policies| policies.iter().map(|(_, policy, _)| policy.clone()).collect::<Vec<_>>();
@@ -254,7 +255,7 @@ impl Pool {
         PolicyOutcome::Set(self.version())
     }
 
-    /// Clears a leaving region's demand, so that the pool pushes nothing more to it.
+    /// Clears a leaving region's demand, so that the pool grants it nothing more.
     fn clear_demand(&mut self, region: RegionId) {
         // Finish the scan for lost allotments first: it needs the reserves that are about to be cleared.
         self.ledgers.continue_loss_scan((&self.limits, &self.cluster), usize::MAX);
@@ -267,6 +268,7 @@ impl Pool {
         }
     }
 
+    /// Records that a region has acknowledged a policy version, and settles the versions that waited for it.
     pub(crate) fn ack(&mut self, ack: &Ack, applied: &mut Applied) {
         if !self.limits.policies.awaits(ack.region, ack.version) {
             return;
@@ -281,14 +283,16 @@ impl Pool {
         applied.acknowledged = true;
     }
 
-    /// Ends the former layouts of the buckets without a window. A counted limit keeps its former layout for
-    /// one more span. Pooled permits do not, since they have delayed the settling already.
+    /// Lets buckets without a fixed window stop honouring former layouts (ways of dividing a limit among
+    /// regions), once the change has settled. A sliding or concurrency limit keeps its former layout for one
+    /// more window or permit lifetime. Pooled permits do not, since the settling has already waited for them.
     fn settle_layouts(&mut self) {
         if !self.limits.layouts.awaits_time() {
             return;
         }
         let policies = &self.limits.policies;
-        // Outside a restore, every change of a sized policy's layout makes a revision at once.
+        // Except during a restore, a policy with per-customer limits gets a new revision whenever its layout
+        // changes. So it can settle without waiting for other policies.
         let is_apart = self.cluster.feature_level() >= SETTLES_LAYOUTS_APART;
         let is_settled = |id: u32| {
             let is_alone_settled =
@@ -315,8 +319,8 @@ impl Pool {
         self.limits.layouts.settle(self.cluster.raft_time, span);
     }
 
-    /// Settles policy versions and removes regions whose departure has settled. A removal may unblock further
-    /// versions, hence the loop.
+    /// Settles the policy versions that no longer wait for any region or lease, and removes regions whose
+    /// departure has thereby settled. A removal may unblock further versions, hence the loop.
     pub(crate) fn settle(&mut self, applied: &mut Applied) {
         loop {
             let mut cleanup = self.limits.policies.settle(&self.cluster);

@@ -1,4 +1,5 @@
-//! Corrections: an operator sets how many tokens a bucket has left across all regions.
+//! Corrections: an operator sets how many tokens a bucket has left across all regions. A *reset* is a
+//! correction to the full limit. Each region is given a *target*, the level to which it sets its own part.
 //!
 //! One operation decides. Its effect depends on the kind of limit:
 //!
@@ -34,7 +35,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy::{Division, SHORT_WINDOW_MAX, Share};
 
 impl Pool {
-    /// Whether the region's record answers a lease request that came after the bucket's last correction.
+    /// Whether the region's lease was requested after an operator last corrected the bucket.
     #[must_use]
     pub fn is_granted_after_correction(&self, bucket: BucketId, region: RegionId) -> bool {
         // Below this feature level, the order of operations within one entry is unknown.
@@ -44,14 +45,16 @@ impl Pool {
         })
     }
 
-    /// The corrected buckets of short windows that may still run at `raft_time`, with their policies. A
-    /// window keeps its pool if the policy changes to `split`, so the mode does not matter.
+    /// The recently corrected buckets of short quota windows that may still run at `raft_time`, each with its
+    /// policy id. This includes `split` policies, because a running window keeps its pool when the mode
+    /// changes.
     pub fn corrected_short_windows(&self, raft_time: Micros) -> impl Iterator<Item = (u32, BucketId)> {
         let is_short = |id| self.limits.policies.policy(id).is_some_and(|policy| policy.has_short_windows());
         let recent = self.resets().filter(move |(_, reset)| raft_time - reset.at <= SHORT_WINDOW_MAX);
         recent.map(|(bucket, reset)| (reset.policy, bucket)).filter(move |(policy, _)| is_short(*policy))
     }
 
+    /// Applies an operator's correction of one bucket, and returns the correction's number.
     pub(super) fn set_bucket(&mut self, set: &SetBucket, applied: &mut Applied) -> Result<u64, ResetRefusal> {
         let SetBucket { reset, start, left, .. } = set;
         let ResetBucket { policy: id, bucket, by, reason } = reset;
@@ -65,7 +68,8 @@ impl Pool {
         if !self.ledgers.resets.has_room(*bucket, self.cluster.raft_time, &self.limits.policies) {
             return Err(ResetRefusal::TooMany);
         }
-        // Ignore what is withheld: it guards against unknown spending, which the operator's figure replaces.
+        // Start from the full limit. Tokens are withheld only to guard against unknown spending, and the
+        // operator's figure replaces that guess.
         let own = self.limits.entitled(slot, &self.limits.limit(policy, *bucket), *start);
         let &Division { burst: whole, pooled, .. } = own.as_ref().unwrap_or(usual);
         let wanted = left.map_or(whole, |left| left.or_zero().min(whole));
@@ -108,6 +112,7 @@ impl Pool {
         Ok(number)
     }
 
+    /// Records that a region has taken its part of a correction, and may now add those tokens to its store.
     pub(super) fn take_reset(&mut self, take: &TakeReset, applied: &mut Applied) {
         let stale_epoch = take.epoch != self.cluster.members.epoch(take.region).0;
         if stale_epoch || self.cluster.members.phase(take.region) == MemberPhase::Removed {
@@ -117,7 +122,8 @@ impl Pool {
         applied.acknowledged = true;
     }
 
-    /// Adjusts the window's total. Returns the waiting regions that received tokens.
+    /// Adjusts the total of a quota's window so that `wanted` tokens are left. Returns the waiting regions
+    /// that received tokens.
     fn set_quota(
         &mut self,
         set: &SetBucket,
@@ -173,8 +179,9 @@ impl Pool {
         QuotaHolder { region, share, reserve, overdraft, reported }
     }
 
-    /// Sets the pool's level. Returns each region's target level, including tokens under its lease. A region
-    /// has the overdraft of a customer's `settled` division only once it has all of the burst.
+    /// Corrects a token bucket to `wanted` tokens: sets the pool's level, and returns each region's target
+    /// level, including tokens under its lease. `settled` is how a customer's limit will be divided once
+    /// changes have settled. A region gets the overdraft of that division only once it has all of its burst.
     fn set_token_bucket(
         &mut self,
         reset: &ResetBucket,
@@ -215,13 +222,14 @@ impl Pool {
     }
 }
 
-/// A region that may hold tokens of a quota.
+/// What the pool knows of one region's tokens when it corrects a quota.
 struct QuotaHolder {
     region: RegionId,
     share: Share,
     /// The reserve as the pool counts it, including the overdraft.
     reserve: Tokens,
-    /// The overdraft, unless the store has lost it.
+    /// How far the region may spend beyond its tokens. Zero if its store has lost that allowance with its
+    /// data.
     overdraft: Tokens,
     /// The first epoch with the store's current data, and the spending that the region reported.
     reported: Option<(u64, Tokens)>,
@@ -231,7 +239,7 @@ impl QuotaHolder {
     /// An upper bound on the region's unspent tokens, including the overdraft.
     fn unspent(&self, ledger: &Ledger) -> Tokens {
         match (ledger.record(self.region), self.reported) {
-            // The record is a window lease, written below the feature level of allotments.
+            // The record is a timed lease of a quota, written before the cluster supported allotments.
             (Some(record), _) if !record.is_allotment() => (self.reserve + record.liability().1).or_zero(),
             (record, Some((since, spent))) => {
                 let allotted =

@@ -1,4 +1,5 @@
-//! Updates the [statements of credit](crate::credit_statements) when balances change.
+//! Updates the customers' monthly [statements of prepaid credit](crate::credit_statements) when their
+//! balances change.
 
 use crate::Pool;
 use crate::credit_statements::{CreditStatements, CreditTotals, TopUpAmount};
@@ -12,7 +13,7 @@ use quorate_quota::redaction::Redaction;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The most customers that one entry visits.
+/// The most customers whose statements one log entry updates after a policy change.
 const WALK_STEP: usize = 512;
 
 /// Whether the policy has monthly statements. It must be prepaid and keep usage, which tells what was spent.
@@ -55,7 +56,8 @@ impl Pool {
         self.credit_statements.update((&policy.name, bucket), customer, totals, payment, now);
     }
 
-    /// Updates the statement of a bucket whose usage has changed. Its row of usage names the policy.
+    /// Updates the credit statement of a bucket whose usage has changed. The policy is found through the
+    /// bucket's row in the usage table.
     pub(super) fn update_statement_of_row(&mut self, bucket: BucketId) -> Option<()> {
         let period = self.usage.row(bucket)?.period;
         (period.window == Period::Never.window_at(period.window.start)).then_some(())?;
@@ -78,7 +80,8 @@ impl Pool {
         }
     }
 
-    /// The customer's bucket, if its name alone selects one. A redacted name is a hash, and selects none.
+    /// The customer's credit bucket under this policy, if the customer's name is all that is needed to find
+    /// it. `None` for a redacted name, which is only a hash.
     fn single_balance_bucket(&self, policy: &Policy, id: CustomerId) -> Option<BucketId> {
         let name = &*self.customers().get(id)?.name;
         (!Redaction::is_hash(name)).then_some(())?;

@@ -1,4 +1,8 @@
-//! Changes customers, tops their buckets up, and adds the regions' counts of usage.
+//! Applies changes of customers, top-ups of their buckets, and the regions' usage reports.
+//!
+//! A customer's *terms* are its plan and its own limits, and its *history* is the log of changes to it. A
+//! *usage row* is what one bucket has used in one window. A *dataset* is a region's Redis data since it was
+//! last empty. A *gap* is a period for which usage may have been lost.
 
 use crate::Pool;
 use crate::credit_statements::TopUpAmount;
@@ -28,7 +32,7 @@ pub(super) struct ValidatedChange {
     pub note: Arc<ChangeNote>,
     /// The time for which the change was scheduled, if it was.
     pub due: Option<Micros>,
-    /// History entries about the customer's scheduled changes. `None` if this edit leaves those unchanged.
+    /// The events to log about the customer's scheduled changes. `None` if this edit leaves those unchanged.
     pub rescheduled: Option<Vec<CustomerEventKind>>,
 }
 
@@ -83,7 +87,7 @@ impl Pool {
         applied.acknowledged |= !edits.is_empty();
     }
 
-    /// Applies one edit. Returns the entries for the customer's history.
+    /// Applies one change of a customer. Returns the events to add to the customer's history of changes.
     fn make_edit(
         &mut self,
         edit: &ValidatedChange,
@@ -103,7 +107,7 @@ impl Pool {
         is_changed.then(kind).into_iter().chain(rescheduled.iter().flatten().cloned()).collect()
     }
 
-    /// The policies with a `customer_key`.
+    /// The policies that count customers, which are those with a `customer_key`.
     pub(crate) fn customer_policies(&self) -> Vec<Arc<Policy>> {
         let customer_policies = self.limits.policies.iter().filter(|(_, policy, _)| policy.plans.is_some());
         customer_policies.map(|(_, policy, _)| Arc::clone(policy)).collect()
@@ -148,7 +152,8 @@ impl Pool {
         now: Micros,
     ) -> Customer {
         let (id, unknown) = (CustomerId::of(name), Customer::unknown(name));
-        // Only counted usage can show that a new customer has no running window to keep.
+        // A new customer may already have a running window, which it must keep. Only a policy that counts
+        // usage can show that it has none.
         let is_known = LazyCell::new(|| self.customers().knows(id));
         let counted = LazyCell::new(|| {
             let running = self.usage.rows(Some(id), None).filter(|row| now < row.period.window.end);
@@ -160,8 +165,8 @@ impl Pool {
         self.customers().get(id).unwrap_or(&unknown).changed(terms, running, now)
     }
 
-    /// Gives the customer its new terms, and returns whether anything changed. For rows of usage, a scheduled
-    /// change takes effect when it was `due`.
+    /// Gives the customer its new plan and limits, and returns whether anything changed. In the usage table,
+    /// a scheduled change counts from the time when it was `due`.
     fn change_customer(
         &mut self,
         change: &CustomerChange,
@@ -201,16 +206,16 @@ impl Pool {
         true
     }
 
-    /// Forgets the registration time of a removed customer, unless it still has rows of usage. The
-    /// registration time decides which gaps mark those rows.
+    /// Forgets when a removed customer was registered, unless it still has usage rows. Those need the time,
+    /// to tell whether a period of lost usage can affect them.
     fn forget_newcomer(&mut self, id: CustomerId) {
         if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);
         }
     }
 
-    /// Updates the limits in the customer's running rows of usage. A row thus shows the quota that its window
-    /// ends with, even if no request follows a change.
+    /// Updates the limit shown in the customer's usage rows of running windows. A row thus shows the quota
+    /// that its window ends with, even if no request follows a change.
     pub(super) fn renew_usage_limits(&mut self, customer: CustomerId, policies: &[Arc<Policy>], now: Micros) {
         let customer_map = self.limits.customers.customer_map();
         self.usage.renew_limits(customer, now, |name, bucket| {
@@ -272,15 +277,16 @@ impl Pool {
         Some(())
     }
 
-    /// The id of the reporting region's dataset. `None` if the report's epoch is stale, or the region has not
-    /// identified its dataset yet.
+    /// The id of the data in the reporting region's store. `None` if the report is from an earlier epoch, or
+    /// the region has not identified its data yet.
     fn reporting_dataset_id(&self, report: &UsageReport) -> Option<u64> {
         let is_current = report.epoch == self.cluster.members.epoch(report.region).0;
         self.cluster.datasets.first_epoch_with_data(report.region, report.epoch).filter(|_| is_current)?;
         self.cluster.datasets.dataset_id(report.region)
     }
 
-    /// Records a gap for a member's lost backlog, and then applies its report of usage.
+    /// Applies a usage report from a region that has lost some usage before it reached its store. First
+    /// records that gap.
     pub(super) fn report_gap(&mut self, report: &UsageReport, rows_max: usize, applied: &mut Applied) {
         if self.reporting_dataset_id(report).is_some() && self.usage.is_newer(report) {
             self.add_gap(report.region, GapCause::Backlog, GapEnd::Soon);
@@ -288,8 +294,8 @@ impl Pool {
         self.report_usage(report, None, rows_max, applied);
     }
 
-    /// Adds the report's counts to the usage table, under the dataset `former` or else the region's present
-    /// one.
+    /// Adds the report's counts to the usage table. They count for the lost dataset `former` if that is
+    /// given, and otherwise for the region's present dataset.
     pub(super) fn report_usage(
         &mut self,
         report: &UsageReport,
@@ -331,7 +337,8 @@ impl Pool {
         self.finalize_usage(applied);
     }
 
-    /// Makes final the windows that all regions have reported, and drops expired rows of usage.
+    /// Marks usage as final in the windows that all regions have fully reported, and drops expired usage
+    /// rows.
     pub(super) fn finalize_usage(&mut self, applied: &mut Applied) {
         self.set_gap_end_times();
         if let Some(now) = self.cluster.now() {
@@ -391,6 +398,7 @@ fn check_top_up(
     }
 }
 
+/// The quota to show in a bucket's usage row: `NO_LIMIT` for a meter, and `None` if the limit is no quota.
 pub(super) fn quota_of(customer_map: &Customers, policy: &Policy, bucket: BucketId) -> Option<u64> {
     if policy.meter.is_some() {
         return Some(NO_LIMIT);

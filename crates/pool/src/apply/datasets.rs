@@ -1,4 +1,8 @@
-//! Applies what regions report about their stores' datasets: identity, data loss, and the end of lost leases.
+//! Applies what regions report about the data in their stores (their Redis), and ends leases that were lost
+//! with it.
+//!
+//! A *dataset* is a store's data since it was last empty, so a new dataset id means data loss. A region's
+//! *epoch* rises whenever its daemon or store has lost its state.
 
 use crate::Pool;
 use crate::entry::{DescribeDataset, EXPLAINS_SHORTAGES, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
@@ -9,8 +13,9 @@ use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
 
 impl Pool {
-    /// Records the id of a region's dataset. A new id means data loss. `reported` is an epoch at whose end
-    /// the region had reported all usage, which rules out a gap only if no other daemon has joined since.
+    /// Records the id of a region's dataset. A new id means data loss, and a gap in usage. There is no gap if
+    /// the region had reported all usage by the end of the epoch `reported`, and no other daemon has joined
+    /// since.
     pub(super) fn name_dataset(&mut self, name: &NameDataset, reported: Option<u64>) {
         let epoch = self.cluster.members.epoch(name.region);
         let former = self.cluster.datasets.dataset_id(name.region).unwrap_or_default();
@@ -28,13 +33,16 @@ impl Pool {
         }
     }
 
+    /// Records which windows a region's new dataset lacks, and ends the leases of the lost dataset earlier if
+    /// the region knows when that went out of use.
     pub(super) fn describe_dataset(&mut self, op: &DescribeDataset) {
         let Some((dataset_id, since)) = self.cluster.dataset_of(op.region, op.nonce) else { return };
         self.cluster.dataset_notes.gaps.insert(op.region, (dataset_id, op.gaps));
         if let Some(starts_in) = op.starts_in {
             let last = self.cluster.raft_time + stored_ttl(starts_in.or_zero());
             self.end_lost_permits(op.region, since, last);
-            // A later daemon may have ended an incarnation on the present data.
+            // Only in the dataset's first epoch: after that, the former leases may include some on the
+            // present data.
             if self.cluster.feature_level() >= KEEPS_BOOKS && self.epoch(op.region).0 == since {
                 self.cluster.liveness.end_former_leases(op.region, last);
             }
@@ -42,8 +50,8 @@ impl Pool {
         }
     }
 
-    /// Ends the kept parts of leases that the region can no longer return. Nobody uses them after the Raft
-    /// time `last`.
+    /// Ends the region's former leases, including the kept parts that outlast a lapse of its liveness. Nobody
+    /// uses them after the Raft time `last`.
     pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
         let before = self.cluster.liveness.former_until(region);
         self.cluster.liveness.end_former_runs(region, last);
@@ -55,7 +63,8 @@ impl Pool {
             return;
         }
         let has_markers = self.cluster.feature_level() >= EXPLAINS_SHORTAGES;
-        // Ledgers that were advanced meanwhile have noted the later end. Permits keep their own.
+        // Ledgers that were brought up to date meanwhile have stored the later end. Leases of permits keep
+        // theirs.
         let may_keep =
             |id| self.limits.policies.policy(id).is_none_or(|p| !p.leases_permits() && p.period().is_none());
         for (_, ledger) in self.ledgers.buckets.of_policies_mut(&may_keep) {
@@ -67,9 +76,9 @@ impl Pool {
         }
     }
 
-    /// Ends the region's leases of permits from before the epoch `since`, once a permit that was issued at
-    /// Raft time `last` has expired. Otherwise such a lease would last more than twice as long. Under
-    /// `allow_and_count` the lease ends now.
+    /// Shortens the leases of permits (concurrency slots) that the region took before the epoch `since` and
+    /// has lost. They end when a permit issued at Raft time `last` expires. Otherwise they would last more
+    /// than twice as long. Under `allow_and_count` they end now.
     fn end_lost_permits(&mut self, region: RegionId, since: u64, last: Micros) {
         let leased = self.limits.policies.iter().filter(|(_, policy, _)| policy.leases_permits());
         let end = |id, policy: &Policy| match policy.counts_permits_later() {

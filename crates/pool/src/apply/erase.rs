@@ -1,12 +1,14 @@
-//! Erases a customer.
+//! Erases a customer's name and data from the cluster, in three steps:
 //!
 //! 1. The pool drops all that it has of the customer, and lists a hash of the name.
 //! 2. Each region deletes the customer's counts of usage from its store, and confirms that. Until then the
 //!    pool ignores what the region reports under that name.
 //! 3. After each of these entries, every member replaces its log and its snapshots.
 //!
-//! Buckets and ledgers have no names, and stay. So that their books still balance, what a deleted count had
-//! is booked as drift and given back. A name that returns thus starts with a full quota and without credit.
+//! Buckets and the pool's ledgers hold no names, so they stay. But a bucket's *books* must still balance: its
+//! limit must equal what is used plus what is left. So the deleted usage is recorded as *drift* (spending
+//! that usage does not show), and its tokens are given back. A name that is registered again thus starts with
+//! a full quota and without credit.
 
 use crate::Pool;
 use crate::entry::{
@@ -45,8 +47,8 @@ impl Pool {
         Ok(self.customers().revision())
     }
 
-    /// Drops the `customer` and its `rows` of usage. Every table that has a customer's name, notes or money
-    /// needs a line here.
+    /// Drops the `customer` and the usage `rows` of these buckets. Every table that has a customer's name,
+    /// notes or money needs a line here.
     fn erase_customer(&mut self, customer: CustomerId, names: &ErasedNames, rows: &[BucketId]) {
         self.erase_estimates(names, rows);
         self.credit_statements.erase(customer);
@@ -69,8 +71,8 @@ impl Pool {
         self.erase_pauses(names);
     }
 
-    /// Adjusts a bucket's books so that they still balance once its usage is deleted. Returns whether the
-    /// bucket has books.
+    /// Gives a bucket its used tokens back, so that limit, usage and remainder still add up once its usage is
+    /// deleted. Returns false if the pool keeps no such books for the bucket.
     fn give_usage_back(&mut self, bucket: BucketId, applied: &mut Applied) -> bool {
         let Some(row) = self.usage.row(bucket) else { return false };
         let policy = self.policy_named(&row.period.policy);
@@ -104,8 +106,8 @@ impl Pool {
         }
     }
 
-    /// A copy of `op` without the erased customers' names that its sender still uses. `None` if `op` needs no
-    /// change.
+    /// A copy of `op` without the names of erased customers, which its sender may not have deleted yet.
+    /// `None` if `op` needs no change.
     pub(super) fn without_erased(&self, op: &Op) -> Option<Op> {
         (self.erasures.last() > 0).then_some(())?;
         let usage = |report: &UsageReport| {
@@ -128,7 +130,8 @@ impl Pool {
                 report.opened.retain(|(_, estimate)| !names.in_estimate(estimate));
                 Op::ReportEstimates(report)
             }
-            // A pause names no region, and its sender repeats it until the pool has it.
+            // A pause does not say which region sent it, and its sender repeats it until the pool has it. So
+            // keep the pause, and drop only the name.
             Op::Pause(pauses) => {
                 let due = self.cluster.holders().filter_map(|member| self.erasures.due_in(member.id));
                 let due = Vec::from_iter(due);

@@ -1,8 +1,13 @@
-//! Tracks open estimates, and charges the final cost of those that their store has not settled.
+//! Tracks estimates, and charges their final cost if the region's store (its Redis) has not done so.
 //!
-//! A store settles an estimate only while it has its receipt. After that it passes on the cost that the
-//! caller reports, and the pool corrects the rows and ledgers, as it does when a quota repays credit. The log
-//! thus decides once between a lapse and a settlement, even if the store is lost.
+//! An *estimate* is a provisional charge for a request whose real cost is not known yet. It is *open* until
+//! the caller *settles* it by reporting that cost, or until it *lapses* for lack of a report. Its *payers*
+//! are the buckets that it charges: limits, and possibly prepaid credit. To *book* is to charge them in the
+//! pool.
+//!
+//! A store can settle an estimate only while it has the request's receipt. After that it passes the reported
+//! cost on to the pool, which corrects the usage rows and the buckets' ledgers. The Raft log thus decides
+//! once between a lapse and a settlement, even if the store is lost.
 
 use crate::Pool;
 use crate::entry::{Applied, EstimateReport, RegionId};
@@ -40,8 +45,8 @@ impl Pool {
             }
         }
         for (id, reported) in &report.reported {
-            // Remember the settlement of an unknown estimate: it may be a repeat, but its check may also be
-            // still on its way.
+            // Remember the settlement of an unknown estimate. It may be a duplicate, but the report that
+            // opens the estimate may also still be on its way.
             if reported.until.is_none() && self.estimates.get(*id).is_none() && self.estimates.make_room() {
                 self.estimates.put(*id, unknown(EstimateStage::SettledInPool));
             }
@@ -69,8 +74,8 @@ impl Pool {
         self.estimates.pending.reported.extend(reported.is_some().then_some(id));
         let mut estimate = estimate.clone();
         for cost in &mut estimate.costs {
-            // The estimate's window is final, so its row has refused the charge. Use the running window
-            // instead.
+            // Usage in the estimate's window is already final, so the charge was not counted there. Use the
+            // running window instead.
             if cost.payers().any(|payer| payer.to.window.end <= self.usage.final_until()) {
                 *cost = self.in_open_windows(cost);
             }
@@ -116,7 +121,7 @@ impl Pool {
     }
 
     /// Charges the costs that callers have reported, and ends the estimates that have lapsed. Call this after
-    /// an entry's operations, so that the rows of usage include the estimates.
+    /// a log entry's operations, so that the usage rows include the estimates.
     pub(super) fn book_estimates(&mut self, applied: &mut Applied) {
         let mut heard = std::mem::take(&mut self.estimates.pending.heard_until);
         if self.estimates.is_empty() && self.estimates.pending.ended.is_empty() {
@@ -139,7 +144,8 @@ impl Pool {
         if !ended.is_empty() {
             let advances = ended.iter().flat_map(|bucket| self.advances.concerning(*bucket));
             self.repay_all(BTreeSet::from_iter(advances.map(|(id, _)| id)), applied);
-            // A row that is no longer held is final, so its advances must end in this entry.
+            // A usage row becomes final once it has no open estimate. So what its quota owes to prepaid
+            // credit must be settled in this log entry.
             self.finalize_usage(applied);
         }
         self.estimates.sweep(self.set_backs.trusted_time(now, self.cluster.raft_time));
@@ -188,8 +194,8 @@ impl Pool {
         self.estimates.put(id, KnownEstimate { stage, ..known });
     }
 
-    /// Forgets the estimates of erased customers, who have these `names` and `rows`, sorted. Limits that they
-    /// share with others stay charged.
+    /// Forgets the estimates of erased customers, found by their `names` or by the buckets of their usage
+    /// `rows`, which must be sorted. Limits that they share with others stay charged.
     pub(super) fn erase_estimates(&mut self, names: &ErasedNames, rows: &[BucketId]) {
         let has_row = |bucket: BucketId| rows.binary_search(&bucket).is_ok();
         let is_erased = |estimate: &OpenEstimate| {
@@ -201,8 +207,8 @@ impl Pool {
         }
     }
 
-    /// Ends the `region`'s estimates from before a restore that a search of its store has not found. The
-    /// store has settled those.
+    /// Ends the `region`'s estimates that came from a restored backup and that a search of its store has not
+    /// found. The store has settled those.
     pub(crate) fn release_restored_estimates(&mut self, region: RegionId) {
         let source = self.cluster.live_dataset_id(region).map(|dataset_id| (region, dataset_id));
         let is_settled =
@@ -214,7 +220,7 @@ impl Pool {
         }
     }
 
-    /// Subtracts an estimate that has ended from what the rows of usage hold as open.
+    /// Subtracts an estimate that has ended from the open estimates that its usage rows show.
     fn release(&mut self, known: &KnownEstimate) {
         for payer in known.estimate.iter().flat_map(|of| &of.costs).flat_map(EstimatedCost::payers) {
             self.usage.hold(payer.to.payer.bucket, -1, payer.tokens.saturating_neg());
@@ -222,14 +228,15 @@ impl Pool {
         }
     }
 
-    /// Notes that up to `tokens` of the `payer`'s settled usage come from a check at cluster time `at`.
+    /// Notes that an estimate made at cluster time `at` has ended, and accounts for up to `tokens` of the
+    /// `payer`'s settled usage. Expiring credit needs that time.
     fn note_ended(&mut self, payer: &Charged, at: Micros, tokens: i64) {
         let (first, sum) = self.estimates.pending.ended.entry(payer.to.payer.bucket).or_insert((at, 0));
         (*first, *sum) = (at.min(*first), sum.saturating_add(tokens));
     }
 
-    /// Updates `abandoned` in the rows of usage: the tokens by which lapsed estimates are charged less than
-    /// estimated. `parts` and `is_lapsed` each have the value before and after a booking.
+    /// Updates `abandoned` in the usage rows: the tokens by which lapsed estimates are charged less than
+    /// estimated. `parts` and `is_lapsed` each hold the value before and after the estimate was charged anew.
     fn note_abandoned(&mut self, cost: &EstimatedCost, parts: [[i64; 2]; 2], is_lapsed: [bool; 2]) {
         let ([before, after], [was, is]) = (parts, is_lapsed);
         for (payer, (before, after)) in cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
@@ -246,8 +253,8 @@ impl Pool {
         }
     }
 
-    /// `cost`, with its windows cut short by any restart of the customer. A window whose usage is final is
-    /// replaced by the running one.
+    /// A copy of `cost` whose windows can all still be charged. A window that a restart of the customer has
+    /// shortened gets its new end. A window whose usage is final is replaced by the running one.
     fn in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
         let moved = |charged: &Charged| {
             let (customer_map, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
@@ -271,8 +278,9 @@ impl Pool {
         }
     }
 
-    /// Divides the `whole` cost into `[limits' part, credit's part]`. As in a store, credit is the last to
-    /// pay and the first to get tokens back. A debt goes to the quotas unless there is credit.
+    /// Divides the `whole` cost between the limits and prepaid credit, as `[limits' part, credit's part]`. As
+    /// in a store, credit is the last to pay and the first to get tokens back. A debt goes to the quotas
+    /// unless there is credit.
     fn divide(&self, cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2], whole: i64) -> [i64; 2] {
         let more = whole.saturating_sub(in_plan).saturating_sub(in_credit);
         let [_, estimated_credit] = cost.parts();
@@ -295,8 +303,9 @@ impl Pool {
         [in_plan.saturating_add(more).saturating_sub(of_credit), in_credit.saturating_add(of_credit)]
     }
 
-    /// Changes what a `cost`'s payers are charged from the parts `before` to the parts `after`. If the
-    /// estimate's dataset is lost (not `is_live`), a bucket gets tokens back only if its policy keeps usage.
+    /// Changes what a `cost` charges its limits and its credit from `before` to `after`, each given as
+    /// `[limits' part, credit's part]`. If the store that took the estimate has lost its data (not
+    /// `is_live`), a bucket gets tokens back only if its policy keeps usage.
     fn move_cost(
         &mut self,
         cost: &EstimatedCost,
@@ -335,7 +344,8 @@ impl Pool {
         self.change_advance(cost, values, after.saturating_sub(before));
     }
 
-    /// Adds `tokens` that credit has paid in place of the `cost`'s quotas to their advance, as a store would.
+    /// Records that credit has paid `tokens` more in place of the `cost`'s quotas, as a store would. The
+    /// quotas may repay this *advance* later.
     fn change_advance(&mut self, cost: &EstimatedCost, values: Values, tokens: i64) -> Option<()> {
         let mut quotas = Vec::from_iter(cost.limits.iter().map(|quota| quota.to.clone()));
         quotas.sort_unstable_by_key(|quota| quota.payer.bucket);
@@ -347,7 +357,7 @@ impl Pool {
         Some(())
     }
 
-    /// Whether an estimate that began before this `date` is open on a customer's `bucket`.
+    /// Whether a customer's `bucket` has an open estimate that was made before this `date`.
     pub(super) fn is_held_since_before(&self, bucket: BucketId, date: Micros) -> bool {
         let all = self.estimates.of_customer(CustomerId::in_bucket(bucket)).map(|(_, known)| known);
         let early = all.filter(|known| known.is_open() && known.at < date).flat_map(|known| &known.estimate);
@@ -355,20 +365,21 @@ impl Pool {
         self.usage.is_held(bucket) && payers.any(|payer| payer.to.payer.bucket == bucket)
     }
 
-    /// Whether an open estimate of the region lapses once the region has reported all settlements up to
-    /// `until`.
+    /// Whether one of the region's open estimates would lapse if the region reported all its settlements up
+    /// to the cluster time `until`.
     #[must_use]
     pub fn awaits_lapse(&self, region: RegionId, until: Micros) -> bool {
         self.estimates.due(region, until).next().is_some()
     }
 
-    /// The number of the last [booking](Self::estimate_bookings).
+    /// The sequence number of the latest of the [`Self::estimate_bookings`].
     #[must_use]
     pub fn last_estimate_booking(&self) -> u64 {
         self.estimates.last_booking()
     }
 
-    /// The remembered bookings of estimates after the one with this `number`, each with its number.
+    /// The pool's recent charges for settled or lapsed estimates whose sequence numbers follow `number`, each
+    /// with its number.
     pub fn estimate_bookings(&self, number: u64) -> impl Iterator<Item = (u64, &EstimateBooking)> {
         self.estimates.bookings_after(number)
     }

@@ -1,8 +1,9 @@
-//! Credit that expires. An expiry takes back what is unspent of a top-up, as an operator's negative top-up
-//! would, and so it costs a request nothing.
+//! Expires prepaid credit that was bought with an expiry date (*dated* credit). A *part* is the credit of one
+//! balance that expires at one date. An expiry takes back what is unspent of it, as an operator's negative
+//! top-up would. So expiry adds no work to a request.
 //!
-//! The pool knows what is unspent only by the regions' reports. So the amount goes through
-//! [stages](ExpiryStage) in which it can still shrink or grow, and the balance's top-ups follow it.
+//! The pool learns what is unspent only from the regions' usage reports. So the expired amount goes through
+//! [stages](ExpiryStage) in which it can still shrink or grow, and the balance is adjusted to match.
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
@@ -15,11 +16,11 @@ use quorate_quota::customers::{Adjustment, CustomerId};
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
-/// For this long after all regions have reported their usage, an expired part still takes refunds, and pays a
-/// debt that higher settlements leave. It pays the debt once, at the end, so that nobody can keep spending
-/// expired credit through reports.
+/// How long expired credit can still be adjusted after all regions have reported their usage. In that time it
+/// takes refunds, and covers a debt left by final costs above their estimates. It pays the debt only once, at
+/// the end, so that nobody can keep spending expired credit by reporting costs.
 const SETTLED_WITHIN: Micros = Micros::seconds(900);
-/// The most expiring parts of credit that one entry advances from one stage to the next.
+/// The most expiring parts of credit that one log entry moves on from each stage.
 const STEP: usize = 1_024;
 
 impl Pool {
@@ -81,8 +82,8 @@ impl Pool {
         self.change_credit(bucket, |_, _| {});
     }
 
-    /// Updates a `bucket`'s dated credit and statement. Call this when its usage has changed, by the report
-    /// of a `region` or otherwise.
+    /// Updates a `bucket`'s expiring credit and its monthly statement. Call this when its usage has changed.
+    /// `region` is the region that reported the change, if one did.
     pub(super) fn update_credit(
         &mut self,
         bucket: BucketId,
@@ -97,6 +98,7 @@ impl Pool {
         self.update_statement_of_row(bucket);
     }
 
+    /// Records that a region has reported all its spending up to a cluster time, which expiries wait for.
     pub(super) fn note_counted(&mut self, &Counted { region, epoch, seq, until }: &Counted) {
         if let Some(now) = self.cluster.now().filter(|_| self.usage.last_report(region) == (epoch, seq)) {
             self.expiries.note_counted(region, until.min(now));
@@ -173,8 +175,8 @@ impl Pool {
         }
     }
 
-    /// Applies `change` to the `bucket`'s dated credit and stores the result. `change` also gets the
-    /// balance's [size](Self::size_without_expiries).
+    /// Applies `change` to the `bucket`'s expiring credit and stores the result. `change` also gets the
+    /// balance's [total had nothing expired](Self::size_without_expiries).
     fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut DatedCredit, Option<i64>)) {
         let Some(mut credit) = self.credit_after_usage(bucket, None) else { return };
         let size = self.size_without_expiries(bucket);

@@ -1,4 +1,6 @@
-//! Gives ended rows of usage the plan and limit that their customer had then.
+//! Makes the usage row of an ended window show the plan and limit that its customer had at that time. A
+//! *usage row* is what one bucket has used in one window. A customer's *terms* are its plan and its own
+//! limits.
 
 use super::customers::quota_in;
 use crate::Pool;
@@ -11,8 +13,8 @@ use quorate_quota::policy::Policy;
 use std::sync::Arc;
 
 impl Pool {
-    /// Remembers the customer's present terms for its ended rows of usage. Call this before it gets the
-    /// `next` terms, now or from the time when they were `due`.
+    /// Remembers the customer's present plan and limits for its usage rows of ended windows. Call this before
+    /// the customer gets the `next` terms. They count from now, or from the time when they were `due`.
     pub(super) fn keep_former_terms(
         &mut self,
         id: CustomerId,
@@ -43,7 +45,8 @@ impl Pool {
         self.former_terms.record(id, former);
     }
 
-    /// What the customer has used of the windows that a restart would end `now`.
+    /// The tokens that the customer has used in its running billing windows: those that count from its own
+    /// start date (its anchor), and that a restart would end `now`.
     pub(super) fn used_in_anchored_windows(
         &self,
         id: CustomerId,
@@ -60,8 +63,9 @@ impl Pool {
         running.map(|row| row.used).fold(0, i64::saturating_add)
     }
 
-    /// Gives the row of an ended window the plan and limit that its customer had then. They can differ if the
-    /// row was first reported after a change, or if a restart has just ended it.
+    /// Gives the usage row of an ended window the plan and limit that its customer had then. They can differ
+    /// from the present ones if the row was first reported after a change, or if a restart has just ended the
+    /// window.
     pub(super) fn apply_former_terms(&mut self, bucket: BucketId) -> Option<()> {
         let row =
             self.usage.row(bucket).filter(|row| !row.is_final && self.former_terms.follows_customer(row))?;

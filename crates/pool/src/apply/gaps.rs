@@ -1,4 +1,5 @@
-//! Records gaps, the periods in which a region may have lost usage, and narrows them as regions learn more.
+//! Records *gaps*, the periods for which a region may have lost usage counts, and narrows them as regions
+//! learn more. A gap *marks* the usage rows that it may affect as possibly too low.
 
 use crate::Pool;
 use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
@@ -22,7 +23,7 @@ impl Pool {
         self.add_gap(region, GapCause::Other, GapEnd::Soon);
     }
 
-    /// Adds a gap from where the region's reports were last complete.
+    /// Adds a gap that starts at the time up to which the region has reported all usage.
     pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: GapEnd) {
         let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
         if self.cluster.feature_level() < COUNTS_EXACTLY {
@@ -54,13 +55,14 @@ impl Pool {
         self.gaps.add(Gap { region, cause, start, end, noted_at, policies, buckets: None, knows_customers });
     }
 
+    /// The names of the policies that may have unreported usage in this `place`.
     fn policies_in(&self, place: UsageLocation) -> impl Iterator<Item = &Arc<str>> {
         let all = self.limits.policies.iter().map(|(_, policy, _)| policy);
         all.filter(move |policy| place.is_used_by(policy)).map(|policy| &policy.name)
     }
 
-    /// Remembers the policies whose usage `next` stops counting, since a later gap may reach back to them.
-    /// Call this before `next` comes into force.
+    /// Remembers the policies that count usage now but not in `next`, since a gap found later may reach back
+    /// to when they did. Call this before `next` comes into force.
     pub(super) fn note_former_policies(&mut self, next: &[Policy]) {
         if self.cluster.feature_level() < COUNTS_EXACTLY {
             return;
@@ -82,7 +84,8 @@ impl Pool {
         }
     }
 
-    /// Marks the running windows of a policy whose `next` version stops or begins counting usage.
+    /// Marks the usage of a policy's running windows as incomplete, because its `next` version stops or
+    /// begins counting usage.
     fn note_uncounted(&mut self, next: &Policy) {
         let noted_at = self.cluster.now().unwrap_or_default();
         let start = match next.keeps_usage {
@@ -135,14 +138,15 @@ impl Pool {
         self.set_gap_end_times();
     }
 
-    /// Gives an end to the gaps that wait for cluster time to catch up.
+    /// Sets the end of the gaps that were waiting for a reliable cluster time, if there is one now.
     pub(crate) fn set_gap_end_times(&mut self) {
         if let Some(now) = self.cluster.furthest_time() {
             self.gaps.set_end_times(now);
         }
     }
 
-    /// Adds gaps for this dataset's counts that the table is about to refuse as too late.
+    /// Adds gaps for the report's counts that come too late: their windows are final, so the usage table is
+    /// about to refuse them.
     pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
         let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_newer(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };

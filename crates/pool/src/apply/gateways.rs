@@ -1,9 +1,10 @@
-//! Records what each region's gateways have configured, together with the policy change that follows from it.
+//! Records the rate limits that each region's Envoy gateways have configured, and applies the policy change
+//! that follows from them.
 
 use crate::Pool;
 use crate::entry::{Applied, FollowGateway, GatewayConfig, PolicyOutcome};
 
-/// The most gateway configurations of one region.
+/// The most gateway configurations that one region may report.
 const CONFIGS_MAX: usize = 8;
 
 impl Pool {

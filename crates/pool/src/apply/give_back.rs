@@ -1,4 +1,7 @@
-//! Gives back what quotas withhold of their running windows, because it may have been spent.
+//! Applies a *give-back*. After a data loss or a change, a quota *withholds* the tokens that may have been
+//! spent in its running windows. A give-back makes them available again. Below, a *store* is a region's
+//! Redis, a *reserve* is what a region may spend without a lease, and an *allotment* is a lease of a quota. A
+//! bucket's *books* compare its limit with what is used and what is left.
 //!
 //! - **Exhausted and capped shares** become whole. Each store still knows what it has spent.
 //! - **A window that a region has left or joined** is divided among the regions that serve now.
@@ -11,7 +14,7 @@
 //! - **A `split` quota** has no pool. Its regions count the window as if it began now.
 //! - **A token bucket whose shares have moved** gets what its pool lacks, and its absent reserves are full.
 //!
-//! For many buckets this takes [several entries](super::walks).
+//! For many buckets this takes [several log entries](super::walks).
 
 use crate::Pool;
 use crate::capacity::PoolCapacity;
@@ -70,8 +73,8 @@ impl Pool {
                 ledgers: Some(WalkCursor::default()),
                 rows: WalkCursor::default(),
             };
-            // If the walk needs further steps, it may yet find a difference in any of the `books_only`
-            // policies, so name them all.
+            // If the give-back needs further steps, it may yet adjust any of the `books_only` policies, so
+            // name them all.
             given.extend(
                 self.continue_give_back(give_back_progress, applied)
                     .map_or(books_only, |done| done.rebalanced),
@@ -89,6 +92,7 @@ impl Pool {
         PolicyOutcome::Reset(number)
     }
 
+    /// Gives a token bucket policy the tokens that it lacks since its shares moved between regions and pool.
     fn refill_moved_shares(&mut self, id: u32, now: Micros) {
         let lacked = self.limits.policies.fill(id, self.cluster.raft_time);
         self.ledgers.advance((&self.limits, &self.cluster), &|policy| policy == id, |capacity, ledger, _| {
@@ -105,8 +109,9 @@ impl Pool {
         self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
     }
 
-    /// The withheld tokens that a bucket must not get back, although its usage does not show them as spent: a
-    /// correction has replaced them, or a lease record shows the lost reserve as spent.
+    /// The withheld tokens that a bucket must not get back, although its usage does not show them as spent.
+    /// Either an operator's correction has replaced them, or a lease record shows that the lost reserve was
+    /// spent.
     fn not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
         let tokens = Some(self.ledgers.lost.accounted_for(bucket)).filter(|tokens| tokens.is_positive())?;
         let is_known =
@@ -116,8 +121,8 @@ impl Pool {
         (is_known && (!goes_by_usage || self.limits.corrections.has_adjusted(&bucket))).then_some(tokens)
     }
 
-    /// The regions whose lost reserves a give-back adds to the quota's pool, each with the cluster time until
-    /// which its store lacks data.
+    /// The regions that have lost their reserve of this quota, which a give-back adds to the pool instead.
+    /// Each comes with the cluster time until which its store lacks data.
     pub(super) fn lost_reserves(&self, policy: u32, now: Micros) -> Vec<(RegionId, Micros)> {
         let is_pooled = self.limits.may_be_pooled(policy);
         let lost = self.cluster.holders().filter(|_| is_pooled).filter_map(|member| {
@@ -136,13 +141,14 @@ impl Pool {
             && policy.is_some_and(|policy| policy.is_prepaid())
     }
 
-    /// The removed regions that may have taken credit of this policy with them.
+    /// The removed regions that may still have held prepaid credit of this policy when they left.
     pub(crate) fn gone_with_credit(&self, policy: u32) -> impl Iterator<Item = Member> {
         let is_kept = self.keeps_lost_credit(policy);
         self.cluster.members.all().filter(move |m| is_kept && m.phase == MemberPhase::Removed && !m.witness)
     }
 
-    /// What lost stores had been allotted of a bucket, less what they had used. `None` without usage.
+    /// The tokens of a bucket that were allotted to stores that then lost their data, less what those stores
+    /// had reported as used. `None` if the bucket has no counted usage.
     fn unused_in_lost_data(&self, id: u32, bucket: BucketId, now: Micros) -> Option<Tokens> {
         let policy = self.limits.policies.policy(id).filter(|policy| policy.keeps_usage.is_some())?;
         let row = self.usage.row(bucket).filter(|row| row.period.policy == policy.name)?;
@@ -155,7 +161,8 @@ impl Pool {
         let ledger = self.ledger_at(id, bucket, self.cluster.raft_time);
         let allotted = ledger.map(|(capacity, ledger)| self.allotted_to_lost_data(&capacity, &ledger));
         let unused = allotted.unwrap_or_default() - used.or_zero();
-        // Usage says too little of a window that began before it, or that an operator has corrected.
+        // Usage is an incomplete measure if the window began before usage was counted, or an operator has
+        // corrected the bucket.
         let is_whole = self.limits.given_back.has_counted(id, row.period.window.start)
             && !self.limits.corrections.has_adjusted(&bucket);
         Some(if is_whole { unused } else { unused.min(Tokens::ZERO) })

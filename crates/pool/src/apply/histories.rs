@@ -1,4 +1,5 @@
-//! Writes customers' histories, and keeps rows of usage true to what operators correct.
+//! Writes each customer's *history*, the log of the changes made to it. Also keeps the usage table in line
+//! with operators' corrections of buckets. The *audit trail* is the cluster-wide log of recent changes.
 
 use super::customers::quota_of;
 use crate::Pool;
@@ -38,7 +39,8 @@ impl Pool {
         self.limits.customers.record(name, 1, change, note);
     }
 
-    /// Notes which `anchor` a restart has given the customer, if any.
+    /// Notes the `anchor`, the time from which the customer's windows count, if a restart has set it. `None`
+    /// clears the note.
     pub(super) fn note_restart_anchor(&mut self, customer: CustomerId, anchor: Option<Micros>) {
         match anchor.filter(|_| self.cluster.feature_level() >= SAFE_DEFAULTS) {
             Some(anchor) => self.histories.restart_anchors.insert_cow(customer, anchor),
@@ -46,7 +48,8 @@ impl Pool {
         };
     }
 
-    /// Records a repeated top-up or restart in the customer's history, and returns its outcome.
+    /// Records in the customer's history that a top-up or restart was sent again with the same id. Returns
+    /// the outcome for such a duplicate.
     pub(super) fn record_repeat(
         &mut self,
         name: &str,
@@ -76,8 +79,8 @@ impl Pool {
         }
     }
 
-    /// Creates a row of usage for a bucket that has just been corrected, so that a search for low balances
-    /// finds it.
+    /// Creates an empty usage row for a bucket that has just been corrected, so that a search for low
+    /// balances finds the bucket.
     pub(super) fn add_usage_row(&mut self, label: &UsageLabel, applied: &Applied) -> Option<()> {
         let is_corrected = matches!(applied.policies, Some(PolicyOutcome::Reset(_)));
         (is_corrected && self.usage.row(label.bucket).is_none()).then_some(())?;
@@ -88,7 +91,7 @@ impl Pool {
         Some(())
     }
 
-    /// Notes what a correction of a `split` quota with usage has added to its window.
+    /// Records how many tokens a correction has added to the window of a `split` quota that counts usage.
     pub(super) fn note_split_correction(&mut self, set: &SetBucket) -> Option<()> {
         let (id, bucket) = (set.reset.policy, set.reset.bucket);
         let policy = self.limits.policies.policy(id).filter(|policy| policy.mode == Mode::Split)?;

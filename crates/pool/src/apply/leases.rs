@@ -1,4 +1,5 @@
-//! Validates lease requests, finds their ledger, and hands them to the allocator of their kind.
+//! Validates regions' lease requests, finds the bucket's *ledger* (the record of who holds how much of it),
+//! and passes both to the code in `allocate` for that kind of limit.
 
 use crate::Pool;
 use crate::allocate::allotments::WindowFacts;
@@ -21,10 +22,12 @@ use quorate_quota::calendar::Window;
 use quorate_quota::lease_times::LEASE_MAX;
 
 impl Pool {
+    /// Extends a region's liveness, the common deadline of its leases, and the time for which its standing
+    /// allotments apply.
     pub(super) fn renew_liveness(&mut self, renewal: &RenewLiveness) {
         let (epoch, nonce) = self.cluster.members.epoch(renewal.region);
-        // Require a dataset in the current epoch. This rejects a region that has left, which has a new epoch
-        // too.
+        // The region must have identified its store's data in its current epoch. This rejects a region that
+        // has left, because leaving starts a new epoch too.
         if nonce == renewal.nonce
             && self.cluster.datasets.first_epoch_with_data(renewal.region, epoch).is_some()
         {
@@ -91,6 +94,8 @@ impl Pool {
         });
     }
 
+    /// Answers a request for a lease with a fixed expiry: of permits, or of any limit in an earlier release's
+    /// log.
     pub(crate) fn request_timed(
         &mut self,
         request: &LeaseRequest,
@@ -164,8 +169,9 @@ impl Pool {
         }
     }
 
-    /// See [`Ledgers::open`](crate::Ledgers::open). Only [`OpenWindow`](crate::OpenWindow) creates a ledger
-    /// that may have standing allotments.
+    /// The bucket's capacity and ledger, which is created if need be: see
+    /// [`Ledgers::open`](crate::Ledgers::open). Returns `None` instead of creating a ledger to which standing
+    /// allotments may apply, since only [`OpenWindow`](crate::OpenWindow) can deduct those.
     pub(crate) fn ledger_mut(
         &mut self,
         policy: u32,

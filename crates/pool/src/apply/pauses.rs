@@ -1,4 +1,5 @@
-//! Keeps the pauses that callers have asked for. Every daemon copies them, and no lease depends on them.
+//! Keeps the list of paused buckets. A caller can *pause* a bucket, so that its requests are denied for a
+//! while. Every daemon copies the list, and no lease depends on it.
 
 use crate::Pool;
 use crate::erasures::ErasedNames;
@@ -7,7 +8,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::pauses::{PAUSE_BATCH_MAX, PAUSE_VALUES_MAX, Pause, Pauses};
 use serde::{Deserialize, Serialize};
 
-/// A region's cluster time may be this far ahead of the pool's.
+/// How far a region's estimate of cluster time may be ahead of the pool's. The ends of pauses allow for that.
 const AHEAD_MAX: Micros = Micros::seconds(2);
 /// Pauses that have ended are dropped this often.
 const SWEEP_EVERY: Micros = Micros::seconds(10);
@@ -50,7 +51,7 @@ impl Pool {
         (pause.until > now - AHEAD_MAX).then(|| pause.until.min(now + most + AHEAD_MAX))
     }
 
-    /// Ends the pause of a `bucket`, which for a quota is that of the window with this `start`.
+    /// Ends the pause of a `bucket`. For a quota, `bucket` is the id for the window with this `start`.
     pub(super) fn end_pause(&mut self, id: u32, bucket: BucketId, start: Option<Micros>) {
         let Some(policy) = self.limits.policies.policy(id) else { return };
         let in_window = |name| start.and_then(|start| policy.window_bucket(name, start)).unwrap_or(name);

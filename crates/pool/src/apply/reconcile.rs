@@ -1,5 +1,9 @@
-//! Balances buckets' books by adding to each pool the tokens that its [statement](crate::Statement) shows to
-//! be missing.
+//! Reconciles quota buckets with their counted usage. A bucket's *books* balance if its limit equals what is
+//! used plus what is left. Its [statement](crate::Statement) shows the difference, which is added to its
+//! pool.
+//!
+//! *Drift* is the amount by which a region's bucket and its usage count disagree. A *gap* is a period for
+//! which usage may have been lost.
 
 use crate::Pool;
 use crate::allocate::allotments;
@@ -40,7 +44,8 @@ impl Pool {
         applied.records.extend(ledger.records.iter().map(|record| (record.region, bucket)));
     }
 
-    /// The `policies` whose buckets all have a row of usage, unless a gap has lost all of a bucket's usage.
+    /// Those of the `policies` in which every used bucket has a usage row, except buckets whose whole usage
+    /// was lost in a gap.
     pub(super) fn policies_with_all_rows(&self, policies: Vec<u32>) -> BTreeSet<u32> {
         let crowded = if policies.is_empty() { BTreeSet::new() } else { self.usage.incomplete_policies() };
         let is_uncounted =
@@ -52,7 +57,7 @@ impl Pool {
         policies.into_iter().filter(has_all_rows).collect()
     }
 
-    /// The tokens missing from a bucket that has a ledger but no row of usage.
+    /// The tokens missing from a bucket that has a ledger but no usage row, with the account to add them to.
     pub(super) fn missing_without_row(
         &self,
         policy: u32,
@@ -64,8 +69,8 @@ impl Pool {
         Some((WindowAccount { policy, bucket, end: window.end }, self.lacking(policy, bucket, window)?))
     }
 
-    /// Books the tokens that a corrected bucket was missing as given back, since the correction replaces
-    /// them. The rest of the correction is then what the operator has added to the limit.
+    /// Splits an operator's correction in two. The tokens that the bucket was missing anyway count as given
+    /// back, since the correction replaces them. Only the rest counts as added to the limit.
     pub(crate) fn book_correction(&mut self, policy: u32, bucket: BucketId) {
         let Some(window) = self.ledgers.window(bucket) else { return };
         let Some((difference, _)) = self.difference(policy, bucket, window) else { return };

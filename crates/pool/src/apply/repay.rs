@@ -1,13 +1,14 @@
-//! Repays advances: costs that prepaid credit has paid in place of a quota.
+//! Repays *advances*: costs that prepaid credit has paid in place of a quota.
 //!
 //! A region lets credit pay whenever the quota cannot pay at once. When the quota proves to have had room,
-//! the pool moves that cost from the credit to the quota: in their ledgers, and in their rows of usage. No
-//! store hears of it. So a later refund may return the same tokens to credit again, and the pool then moves
-//! them back.
+//! the pool moves that cost from the credit to the quota, both in their pools and in the usage table. No
+//! region's Redis learns of this. So a later refund may return the same tokens to credit a second time, and
+//! the pool then moves them back.
 //!
-//! The ledger of an ended window is gone. Its usage tells what it repays, just before that becomes final. If
-//! the credit has other quotas whose windows go on, the ended one is charged then, and they *carry* the
-//! advance until their tokens are free.
+//! An ended window no longer has a pool. Its usage shows how much it can repay, which it does just before
+//! that usage becomes final. The credit may have paid for several quotas at once, some with windows that go
+//! on. The ended quota is then charged at once, and the others *carry* the advance until their tokens are
+//! free.
 
 use super::customers::quota_of;
 use super::subscriptions::cut_short;
@@ -24,7 +25,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, UsageLabel, UsagePeriod, Values};
 use std::collections::BTreeSet;
 
-/// The most windows that one entry closes.
+/// The most advances whose ended windows one log entry closes.
 const CLOSED_MAX: usize = 16_384;
 
 impl Pool {
@@ -41,14 +42,16 @@ impl Pool {
         }
     }
 
-    /// Whether the region's report of usage with this epoch and number will be applied.
+    /// Whether a usage report with this epoch and sequence number will be applied: it is from the region's
+    /// current epoch, and newer than its last report.
     pub(super) fn is_current_report(&self, region: RegionId, id @ (epoch, _): (u64, u64)) -> bool {
         self.cluster.datasets.first_epoch_with_data(region, epoch).is_some()
             && epoch == self.cluster.members.epoch(region).0
             && id > self.usage.last_report(region)
     }
 
-    /// What corrections have added to each of the label's quotas. `None` if a quota's policy is gone.
+    /// The tokens that operators' corrections have added to each quota of an advance. `None` if a quota's
+    /// policy is gone.
     pub(super) fn corrections_of(&self, label: &AdvanceLabel) -> Option<Vec<i64>> {
         let corrected = |PaidFor { payer, .. }: &PaidFor| {
             let (_, policy) = self.policy_named(&payer.policy)?;
@@ -57,7 +60,8 @@ impl Pool {
         label.quotas.iter().map(corrected).collect()
     }
 
-    /// Shortens the windows of the customer's advances. Call this after the customer has restarted.
+    /// Shortens the quota windows recorded in the customer's advances. Call this after a restart has ended
+    /// the customer's windows early.
     pub(super) fn cut_advances_short(&mut self, customer: CustomerId) {
         let all = self.advances.of_customer(customer).map(|(id, of)| (id, self.after_restart(&of.label)));
         for (id, quotas) in Vec::from_iter(all) {
@@ -65,7 +69,8 @@ impl Pool {
         }
     }
 
-    /// The label's quotas, with their windows as restarts have left them.
+    /// The quotas of an advance, with the earlier end of any window that a restart of the customer has
+    /// shortened.
     fn after_restart(&self, label: &AdvanceLabel) -> Vec<PaidFor> {
         let as_left = |quota: &PaidFor| {
             let policy = self.policy_named(&quota.payer.policy);
@@ -116,8 +121,8 @@ impl Pool {
         self.transfer(id, &due.now, applied)
     }
 
-    /// Closes the advances' windows that end by the cluster time `complete`, until which all regions have
-    /// reported their usage. Returns the time until which all such windows are closed.
+    /// Makes the last repayments from quota windows that end by `complete`, the cluster time until which all
+    /// regions have reported their usage. Returns the time up to which that is done for all windows.
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);
@@ -131,7 +136,8 @@ impl Pool {
         ended(self).first().map_or(complete, |(end, _)| *end - Micros(1))
     }
 
-    /// Whether open estimates may yet make room in all those windows of an advance that end by `complete`.
+    /// Whether an advance must stay open because each of its windows that end by `complete` has open
+    /// estimates. Their final costs may yet leave room to repay it.
     fn awaits_estimates(&self, id: BucketId, complete: Micros) -> bool {
         let quotas = self.advances.get(id).into_iter().flat_map(|advance| &advance.label.quotas);
         let mut ended = quotas.filter(|quota| quota.window.end <= complete).peekable();
@@ -183,8 +189,8 @@ impl Pool {
         self.charge((label, &quota.payer), (quota.window, quota.size.try_into().ok()), tokens, applied);
     }
 
-    /// Charges the `payer` whole `tokens` in its row of usage and its pool. `size` is its quota in case the
-    /// `window` has ended.
+    /// Charges the `payer` whole `tokens` in its usage row and, while the `window` runs, in its pool. `size`
+    /// is the quota to show if the window has ended.
     fn charge(
         &mut self,
         (label, payer): (&AdvanceLabel, &Payer),
@@ -201,8 +207,9 @@ impl Pool {
         }
     }
 
-    /// Adds whole tokens from one of the pool's own sources to the `payer`'s row, if its policy keeps usage.
-    /// A new row gets these `values`, and this `size` if its `window` has ended.
+    /// Adds whole tokens to the `payer`'s usage row, if its policy keeps usage. They count under one of the
+    /// pool's own sources, such as repayments, rather than a region. A new row gets these `values`, and shows
+    /// `size` as its quota if its `window` has ended.
     pub(super) fn add_to_row(
         &mut self,
         (payer, values): (&Payer, &Values),

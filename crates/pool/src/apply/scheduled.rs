@@ -1,6 +1,7 @@
-//! Schedules changes of customers, and makes them when they are due.
+//! Schedules future changes of customers, such as a new plan from a date, and applies them when they are due.
 //!
-//! Unlike an expiry of credit, making them takes an operation of its own, since a change of anchor must be
+//! Applying them takes a log operation of its own, unlike an expiry of credit. That is because they may
+//! change a customer's anchor (the time from which its windows count), which must be
 //! [irrevocable](crate::Entry::is_irrevocable).
 
 use super::customers::ValidatedChange;
@@ -13,7 +14,7 @@ use quorate_quota::customers::{Catalogue, CustomerId, SCHEDULED_MAX, Scheduled, 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most changes that one operation makes.
+/// The most scheduled changes that one operation applies.
 const STEP: usize = 2_000;
 
 impl Pool {
@@ -40,8 +41,9 @@ impl Pool {
         if count > ALL_SCHEDULED_MAX { Err(CustomerRefusal::TooManyScheduled) } else { Ok(()) }
     }
 
-    /// Updates a customer's scheduled changes before a manual `change`. They become those `given`, or else
-    /// lose the settings that `change` overrules. Returns the entries for the customer's history.
+    /// Updates a customer's scheduled changes before a manual `change`. They are replaced by those `given`,
+    /// or else lose the settings that `change` overrules. Returns the events to add to the customer's
+    /// history.
     pub(super) fn reschedule(
         &mut self,
         change: &CustomerChange,
@@ -67,8 +69,8 @@ impl Pool {
         events
     }
 
-    /// Updates the customer's scheduled changes. Call this after a restart has ended its period `at` this
-    /// time, and has set its anchor.
+    /// Updates the customer's scheduled changes after a restart, which has ended its billing period `at` this
+    /// time and begun a new one.
     pub(super) fn reschedule_after_restart(&mut self, name: &str, at: Micros, note: &ChangeNote) {
         let id = CustomerId::of(name);
         self.scheduled.forget_early(id);
@@ -97,7 +99,7 @@ impl Pool {
         events
     }
 
-    /// Makes some of the changes that are due, the earliest first.
+    /// Applies the next batch of scheduled changes that are due, the earliest first.
     pub(super) fn make_due_changes(&mut self, applied: &mut Applied) {
         let Some(now) = self.cluster.caught_up_time() else { return };
         let certain = self.set_backs.trusted_time(now, self.cluster.raft_time);

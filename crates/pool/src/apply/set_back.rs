@@ -1,10 +1,12 @@
-//! Sets cluster time back after a wrong clock, and removes the future times from every part of the pool.
+//! Applies a *set-back*: an operator moves cluster time back after wrong clocks have pushed it into the
+//! future. Removes the future times from every part of the pool.
 //!
 //! A window that had ended runs again. Its ledger is gone, so the pool is full until each region has said in
 //! a lease request what its store holds. That is why a quota can be spent twice.
 //!
-//! Clock reports, saved times and what a member publishes all carry the number of set-backs. A daemon that
-//! sees another number forgets the windows that it has entered, and the pool ignores older reports.
+//! Clock reports, saved times and what a region's main daemon publishes all carry the number of set-backs so
+//! far. A daemon that sees another number forgets the windows that it has entered, and the pool ignores older
+//! reports.
 
 use crate::Pool;
 use crate::entry::{
@@ -24,7 +26,8 @@ impl Pool {
         &self.set_backs
     }
 
-    /// The real and the shown span of the wrong time, if cluster time is ahead `by` this much at `raft_time`.
+    /// The period for which cluster time was wrong, both in real time and as the clocks showed it, if cluster
+    /// time is ahead `by` this much at `raft_time`.
     #[must_use]
     pub fn wrong_time(&self, by: Micros, raft_time: Micros) -> Option<WrongTime> {
         let reached = self.cluster.time(raft_time).filter(|reached| by.is_positive() && by <= *reached)?;
@@ -71,7 +74,8 @@ impl Pool {
         PolicyOutcome::Reset(number)
     }
 
-    /// Applies a clock report, unless it predates the last set-back, which it would undo.
+    /// Applies a region's clock report, unless it was made before cluster time was last set back. Such a
+    /// report would move the time forward again.
     pub(super) fn report_steady_clock(
         &mut self,
         report: &ClockReport,

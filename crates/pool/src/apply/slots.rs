@@ -1,7 +1,9 @@
-//! What operators do to a pooled sliding limit: they correct a bucket, or give back what is withheld.
+//! Operators' actions on a pooled sliding-window limit: setting how much of a bucket is used (a
+//! *correction*), and freeing slots that are only presumed used. Each admitted token occupies one *slot* for
+//! a window.
 //!
 //! The pool counts the slots of a correction at once. A lease request cannot lower that count until its
-//! region has taken the correction, so a region that is slow or away frees nothing for the others.
+//! region has applied the correction, so a slow or unreachable region frees nothing for the others.
 
 use crate::Pool;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, ResetBucket, ResetRefusal};

@@ -1,4 +1,6 @@
-//! Opens the windows of short quotas, and sizes their [standing allotments](crate::standing).
+//! Opens the windows of short quotas, and sizes their [standing allotments](crate::standing): the tokens that
+//! a region gets in every window without asking. To *open* a window is to create its ledger, the record of
+//! who holds how much of it.
 
 use crate::Pool;
 use crate::allocate::allotments;
@@ -43,7 +45,8 @@ impl Pool {
         };
         for (region, epoch, tokens) in standing {
             allotments::allot_standing(&capacity, ledger, (region, epoch), tokens);
-            // The region's new data takes no standing allotment here, but the lost data may have.
+            // The region has lost its data in this window. Its new data takes no standing allotment here, but
+            // the lost data may have taken one.
             if let Some(record) = ledger.record_mut(region).filter(|_| is_lost(region)) {
                 record.lose_beyond(capacity.share_of(region).burst);
             }
@@ -51,8 +54,9 @@ impl Pool {
         Some(())
     }
 
-    /// In a cluster with one serving region, opens the ledgers of running windows whose standing allotment
-    /// exceeds a quota that `may_be_lowered`. The region then finds them overdrawn, and returns its tokens.
+    /// Opens the running windows whose standing allotment exceeds the quota, among the buckets whose quota
+    /// `may_be_lowered`. The region then sees that they are overdrawn, and returns its tokens. Does nothing
+    /// if several regions serve.
     pub(super) fn open_overdrawn_windows(&mut self, may_be_lowered: impl Fn(BucketId) -> bool) {
         if !self.cluster.has_one_holder() {
             return;
@@ -92,13 +96,15 @@ impl Pool {
         Some(())
     }
 
-    /// Whether standing allotments have kept parts, and follow their bucket's limit.
+    /// Whether the feature level is high enough for standing allotments to shrink with their bucket's limit,
+    /// and to have parts that outlast a partition.
     fn fits_standing(&self) -> bool {
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
     }
 
-    /// The inputs for sizing a bucket's standing allotments, or `None` if the policy has none. Later windows
-    /// will have no top-up, but probably the override of the window that a region has `asked_in`.
+    /// The inputs for sizing a bucket's standing allotments, or `None` if the policy has none. The size
+    /// ignores top-ups, which later windows will not have. It includes a limit override of the window that a
+    /// region has `asked_in`, which probably recurs.
     fn sizing(&self, id: u32, name: BucketId, asked_in: Option<Micros>) -> Option<AllotmentSizing> {
         let slot = self.limits.policies.slot(id).filter(|slot| slot.has_standing_allotments())?;
         let (policy, customer_map) = (slot.policy()?, self.customers());
@@ -120,7 +126,8 @@ impl Pool {
         })
     }
 
-    /// Ends and resizes the standing allotments of the buckets that the sweep reaches in the time `elapsed`.
+    /// Continues the periodic sweep over buckets, as far as is due after the time `elapsed`. It ends idle
+    /// standing allotments, and fits the others to their limits.
     pub(super) fn sweep_standing(&mut self, elapsed: Micros) {
         let Some(now) = self.cluster.now() else { return };
         let swept = self.ledgers.standing.sweep(elapsed, now);
@@ -149,6 +156,8 @@ impl Pool {
         }
     }
 
+    /// Records that a region has read reductions of its kept parts: the standing tokens that it may go on
+    /// using in a partition.
     pub(super) fn ack_kept(&mut self, ack: &AckKept) {
         let Some(now) = self.cluster.now() else { return };
         if self.cluster.members.epoch(ack.region).0 == ack.epoch {

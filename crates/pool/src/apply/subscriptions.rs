@@ -1,4 +1,6 @@
-//! Restarts a customer's windows, and lets customers keep their starting credit.
+//! Restarts customers, and protects their starting credit. A *restart* ends a customer's running quota
+//! windows and begins new ones now, as for a new subscription. *Starting credit* is the prepaid credit that
+//! comes with a plan. A customer keeps it even if the plan later offers less.
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
@@ -51,8 +53,9 @@ impl Pool {
         Ok(PolicyOutcome::Customers(Ok(self.customers().revision())))
     }
 
-    /// A copy of the report in which restarts of customers have shortened the counts' windows. A store labels
-    /// a count once, so it goes on stating the end that the window had before a restart.
+    /// A copy of the usage report with the earlier end of each window that a customer's restart has
+    /// shortened. A region's store records a count's window only once, so it goes on reporting the original
+    /// end.
     pub(super) fn with_restarts<'r>(
         &self,
         report: &'r UsageReport,

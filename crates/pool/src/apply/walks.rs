@@ -1,8 +1,10 @@
-//! Runs the steps of [walks](crate::walks): passes over many buckets that take several log entries.
+//! Runs the steps of [walks](crate::walks): passes over many buckets that take several log entries. Most of
+//! this file is the walk of a *give-back*, which returns tokens that were presumed spent after a data loss or
+//! a change. A bucket's *books* compare its limit with what is used and what is left.
 //!
-//! A give-back has one part for a whole policy: the lost reserves, and the shares that become whole. That
-//! part is safe only together with what each bucket has spent of it, so the last step adds it. Each earlier
-//! step applies it on trial to its own buckets, and adds to their pools in advance what they will gain.
+//! Part of a give-back applies to a whole policy at once: it restores lost reserves and reduced shares. That
+//! is safe only once each bucket's spending has been deducted, so the last step does it. Each earlier step
+//! applies it on trial to its own buckets, and adds to their pools in advance what they will gain.
 
 use crate::Pool;
 use crate::books::WindowAccount;
@@ -14,14 +16,14 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use std::collections::BTreeMap;
 
-/// The Raft time between two steps, which leaves the log to other work.
+/// The Raft time between two steps of a walk, so that the log has room for other work.
 const STEP_GAP: Micros = Micros::millis(100);
 
 /// One bucket that a step of a give-back visits.
 struct GiveBackBucket {
     policy: u32,
     bucket: BucketId,
-    /// The difference that its books must keep, because its usage is in doubt.
+    /// The missing tokens that the bucket must not get back, because its counted usage may be too low.
     kept: Tokens,
     /// The size that the bucket's pool would need for its level to be what it was before this step.
     size: Option<Tokens>,
@@ -35,7 +37,8 @@ impl Pool {
         self.ledgers.loss_scan.is_some() || self.walks.give_back_progress.is_some()
     }
 
-    /// Whether a walk is under way, or quotas have yet to repay credit from what was given back to them.
+    /// Whether a pass over all buckets is under way, or quotas have yet to repay prepaid credit from tokens
+    /// that were given back to them.
     #[must_use]
     pub fn has_steps_left(&self) -> bool {
         self.is_walking() || self.walks.repaying.is_some()
@@ -71,13 +74,14 @@ impl Pool {
         }
     }
 
+    /// The state that a give-back depends on. A running give-back is abandoned if this changes.
     pub(super) fn give_back_basis(&self) -> GiveBackBasis {
         let dataset_id =
             self.cluster.members.all().map(|member| self.cluster.live_dataset_id(member.id)).collect();
         GiveBackBasis { version: self.version(), set_backs: self.set_backs.count(), dataset_id }
     }
 
-    /// Takes a step of a give-back. Returns the give-back if that was the last.
+    /// Runs the next step of a give-back. Returns its final progress if that was the last step.
     pub(super) fn continue_give_back(
         &mut self,
         mut give_back_progress: GiveBackProgress,
@@ -105,7 +109,8 @@ impl Pool {
         else {
             return;
         };
-        // Without books, a second visit would take back what the correction has counted on.
+        // Visit a bucket again only if its books can be checked. Otherwise the second visit would take back
+        // tokens that the correction has counted on.
         let is_due =
             self.limits.books.pending(policy, bucket).is_none() || self.statement(policy, bucket).is_some();
         if let Some(now) =
@@ -116,8 +121,8 @@ impl Pool {
         self.walks.give_back_progress = Some(give_back_progress);
     }
 
-    /// The buckets of a give-back's next step with their policies, and whether that step is the last. Buckets
-    /// without a row of usage come first, so that none is missed by getting a row meanwhile.
+    /// The buckets for a give-back's next step, each with its policy id, and whether that step is the last.
+    /// Buckets without a usage row come first, so that none is missed by getting a row meanwhile.
     fn next_page(
         &self,
         give_back_progress: &mut GiveBackProgress,
@@ -178,7 +183,8 @@ impl Pool {
         }
         self.balance_page(give_back_progress, &visits);
         if !give_back_progress.give_backs.is_empty() {
-            // A region must return a share that has come back, if the bucket's pool has spent it.
+            // Make regions check their buckets: a region must return a restored share if the pool has already
+            // spent it.
             self.limits.customers.note_reduction();
         }
         if self.cluster.feature_level() < KEEPS_BOOKS {
@@ -263,7 +269,8 @@ impl Pool {
         page.iter().map(visit).collect()
     }
 
-    /// Balances these buckets' books, apart from the difference that each must keep.
+    /// Adds to each bucket's pool the tokens that its books show as missing, except those that it must not
+    /// get back.
     fn balance_page(&mut self, give_back_progress: &mut GiveBackProgress, visits: &[GiveBackBucket]) {
         if self.cluster.feature_level() < KEEPS_BOOKS {
             return;
@@ -287,7 +294,7 @@ impl Pool {
         self.ledgers.window(bucket).or_else(|| Some(self.usage.row(bucket)?.period.window))
     }
 
-    /// What the pool of a quota's bucket holds when nothing is allotted.
+    /// The size of a quota bucket's pool: the tokens that it holds when none are allotted to regions.
     fn pool_size(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         let start = self.window_of(bucket)?.start;
         Some(self.limits.capacity(&self.cluster, policy, bucket, Some(start))?.burst)

@@ -1,9 +1,10 @@
-//! Caps on the shares of a quota's running windows, as releases up to 0.3.0 set them.
+//! *Caps*: upper bounds on each region's and the pool's share of a quota in its running windows. Only
+//! releases up to 0.3.0 set them.
 //!
-//! They moved shares at once, between holders who may already have spent them. So caps bound the shares in
-//! windows that began before such a change settled. [`peaks`](super::peaks) decides how far they may grow.
-//! Where it has no record, each holder keeps its smallest share. A quota gets its
-//! [schedule](crate::schedules) once it has no caps.
+//! Those releases moved shares between regions and pool at once, although the tokens might already be spent.
+//! So caps bound the shares in windows that began before such a change had *settled* (taken effect in all
+//! regions). [`peaks`](super::peaks) decides how far the shares may grow. Where it has no record, each region
+//! and the pool keep their smallest share. A quota gets its [schedule](crate::schedules) once it has no caps.
 
 use crate::cluster::Cluster;
 use crate::entry::RegionId;
@@ -21,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// The upper bounds on shares of all quotas that an earlier release changed during a running window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Caps {
     pub(crate) windows: WindowCaps,
@@ -32,7 +34,8 @@ pub(crate) struct Caps {
 }
 
 impl Caps {
-    /// Captures the quotas without a schedule before policies or members change, for [`Self::after_change`].
+    /// Records how the quotas without a schedule are divided before policies or members change. Pass the
+    /// result to [`Self::after_change`].
     pub(crate) fn before_change(policies: &Policies, schedules: &Schedules) -> Vec<QuotaBeforeChange> {
         let before = policies.iter().filter_map(|(id, policy, division)| {
             let slot = policies.slot(id).filter(|slot| slot.has_windows() && !schedules.governs(id))?;
@@ -56,7 +59,7 @@ impl Caps {
         self.windows.after_change(moved, policies, &mut self.never_pooled);
         self.peaks.set_caps(&mut self.windows, policies);
         if !cluster.allots_quotas() {
-            // The snapshot formats of older members have no place for it.
+            // The snapshot formats of older releases cannot store `never_pooled`.
             self.never_pooled.clear();
         }
     }
@@ -76,13 +79,14 @@ impl Caps {
         self.restored.retain(|id| self.windows.capped_before(*id).is_some());
     }
 
+    /// Gives each region and the pool their whole share of the quota again, if its change has settled.
     pub(crate) fn give_back(&mut self, policy: u32, policies: &Policies) {
         self.peaks.give_back(policy, &mut self.windows, policies);
         self.restored.remove(&policy);
     }
 
-    /// Hands a quota over from caps to a schedule, if its running windows have had only the present `layout`.
-    /// Returns the largest quota that they have had.
+    /// Moves a quota from this legacy mechanism to a schedule, if its running windows have only ever been
+    /// divided by the present `layout`. Returns the largest quota that those windows have had.
     pub(crate) fn hand_over(&mut self, slot: &PolicySlot, layout: &Layout) -> Option<u64> {
         if !slot.is_settled() || self.windows.capped_before(slot.id).is_some() {
             return None;
@@ -100,7 +104,8 @@ impl Caps {
         self.windows.capped_before(policy)
     }
 
-    /// A cluster time, and the region's capped share in the windows that start before it.
+    /// The cluster time before which windows must start to be capped, and the region's share in those
+    /// windows.
     pub(crate) fn reserve(&self, slot: &PolicySlot, region: RegionId) -> Option<(Micros, Share)> {
         let (before, most) = self.windows.caps(slot.id, region).filter(|_| !slot.is_sized())?;
         Some((before, most.capped_by(&slot.usable(region).unwrap_or_default())))
@@ -123,8 +128,8 @@ impl Caps {
 }
 
 impl WindowsUntil {
-    /// Decodes the time that caps and former layouts store, which is `Micros::MAX` until their change has
-    /// settled.
+    /// Converts a stored time into the windows that it covers: those that start before it. `Micros::MAX`
+    /// means that the change has not settled yet.
     pub(crate) fn stored(before: Option<Micros>) -> Self {
         before.unwrap_or_default().into()
     }
@@ -137,8 +142,8 @@ impl Limits {
         self.caps.never_pooled.contains(&policy)
     }
 
-    /// What the holders of a capped quota have of the window that begins at `start`, and in which
-    /// windows.
+    /// The shares that pool and regions have of a capped quota in the window that begins at `start`, and the
+    /// windows for which the caps hold.
     pub(crate) fn capped_holdings(
         &self,
         slot: &PolicySlot,
@@ -178,6 +183,7 @@ impl Limits {
     }
 }
 
+/// The upper bounds on the regions' and the pool's shares, for each capped quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WindowCaps {
     /// By policy id.
@@ -206,6 +212,7 @@ impl ShareCaps {
     }
 }
 
+/// A quota's policy and shares just before a change of policies or members.
 pub(crate) struct QuotaBeforeChange {
     pub(super) id: u32,
     pub(super) policy: Arc<Policy>,
@@ -219,7 +226,8 @@ impl QuotaBeforeChange {
         policies.slot(self.id).is_some_and(|slot| slot.division() != Some(&self.division))
     }
 
-    /// Whether the change needs caps below feature level 6: it does unless only the quota's size differs.
+    /// Whether the change needs caps below feature level 6. It does if the quota is now divided differently,
+    /// unless only its size has changed.
     pub(super) fn is_frozen_by(&self, policies: &Policies) -> bool {
         let size_only = |now: &Arc<Policy>| *now != self.policy && now.differs_only_in_quota(&self.policy);
         let now = policies.policy(self.id);
@@ -227,7 +235,8 @@ impl QuotaBeforeChange {
     }
 }
 
-/// Whether the window at `cluster_time` started before `before`. True for a policy without windows.
+/// Whether the policy's window that contains `cluster_time` started before `before`. True for a policy
+/// without windows.
 pub(super) fn is_running(policy: &Policy, before: Micros, cluster_time: Micros) -> bool {
     policy.window_at(cluster_time).is_none_or(|window| window.start < before)
 }
@@ -269,7 +278,8 @@ impl WindowCaps {
         self.caps.remove(&policy);
     }
 
-    /// Caps the shares of the quotas that a change has `moved`.
+    /// Caps the shares of the `moved` quotas, which a change has divided differently, at what they were
+    /// before.
     pub(super) fn after_change(
         &mut self,
         moved: Vec<QuotaBeforeChange>,
@@ -292,8 +302,8 @@ impl WindowCaps {
         }
     }
 
-    /// Lowers the caps of `frozen` quotas to the current shares. Given `cluster_time`, limits the caps of
-    /// settled changes to windows that have begun by then.
+    /// Lowers the caps of the quotas that `frozen` selects to the current shares. If `cluster_time` is known,
+    /// also restricts the caps of settled changes to the windows that have begun by then.
     pub(super) fn tighten_caps(
         &mut self,
         policies: &Policies,

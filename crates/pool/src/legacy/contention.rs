@@ -1,4 +1,5 @@
-//! Signals in a ledger that regions lack capacity.
+//! Tells from a bucket's lease records whether regions are short of tokens. Only the logs of earlier releases
+//! need this.
 
 use crate::allocate::offer::Allocation;
 use crate::capacity::PoolCapacity;
@@ -43,6 +44,6 @@ pub(crate) fn leaves_waiting(
         && allocation.tokens < shortfall.min(largest_cost)
 }
 
-/// From this feature level on, a push divides the pool's tokens among its recipients. Below it, the first
-/// recipient may take them all.
+/// From this feature level on, tokens that the pool grants unasked are divided among all regions that need
+/// them. Below it, the first region may get them all.
 pub(super) const SHARES_TOKENS: u32 = 5;

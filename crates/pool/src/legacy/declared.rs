@@ -1,15 +1,17 @@
-//! Feature levels up to that of 0.3.0. In an older log, some operations raise the cluster's level.
+//! The feature levels up to that of release 0.3.0. A *feature level* is a version number that all daemons in
+//! the cluster support. In an older log, some operations raise it as a side effect.
 
 use crate::Pool;
 use crate::entry::{Applied, ChangeNote, LIVENESS_LEASES, NameDataset, Op};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Charging, Policy};
 
-/// From this feature level on, there are named costs, customers and counted usage.
+/// The feature level from which the cluster supports named costs, customers and counted usage.
 pub(crate) const METERS: u32 = 6;
 
 impl NameDataset {
-    /// The feature level from which the pool allots quotas.
+    /// The feature level from which the pool hands out a quota's tokens as allotments instead of timed
+    /// leases.
     pub const FEATURE_LEVEL: u32 = 5;
 }
 
@@ -27,7 +29,7 @@ impl Pool {
     }
 }
 
-/// The feature level that a member needs to enforce a policy that 0.3.0 knows.
+/// The feature level that a daemon needs to enforce this policy, considering only features that 0.3.0 has.
 pub(crate) fn released_level_of(policy: &Policy) -> u32 {
     match policy.limit {
         // Members below level 6 refuse an overshoot above the burst.

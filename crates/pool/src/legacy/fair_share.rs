@@ -1,4 +1,6 @@
-//! Max-min fair shares of a pool's rate and burst, computed from the recorded demands.
+//! Max-min fair shares of a pool's rate and burst, computed from the regions' recorded demands, as earlier
+//! releases did for timed leases. A *lender* is a region that has lent the pool some of its reserve, the rate
+//! that it has without a lease.
 
 use crate::allocate::offer::max_min;
 use crate::capacity::PoolCapacity;
@@ -7,17 +9,18 @@ use crate::ledger::Ledger;
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
-/// A region gets this much of its demand as rate, so that small fluctuations need no lease request.
+/// A region gets this percentage of its demand as rate, so that small fluctuations need no lease request.
 const HEADROOM_PERCENT: i64 = 125;
 
 /// A region that holds more than its fair share and has sent no request for this long is presumed
 /// partitioned.
 const UNRESPONSIVE_AFTER: Micros = Micros::seconds(2);
 
-/// From this feature level on, a lender whose demand returns leases its loan back before others get a share.
+/// From this feature level on, a region that has lent rate and needs it again is served before the others.
 const LENDERS_FIRST: u32 = 5;
 
-/// Slower limits are served with tokens on demand, unless the region's bucket can hold four requests.
+/// Limits slower than this get tokens on demand instead of rate, unless the region's bucket can hold four
+/// requests.
 const SLOW_RATE: Rate = Rate::per_second(2);
 
 /// A region's max-min fair share of the pool.
@@ -30,6 +33,7 @@ pub(super) struct MaxMinShare {
     pub(super) burst: Tokens,
 }
 
+/// The rate and burst that a region needs beyond its reserve.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LegacyNeed {
     /// The demand beyond the reserve's rate.
@@ -41,7 +45,7 @@ pub(super) struct LegacyNeed {
     pub(super) burst: Tokens,
 }
 
-/// The fair shares as `me` sees them, in record order.
+/// Each region's fair share, as the region `me` sees it, in the order of the ledger's records.
 ///
 /// A connected region returns its excess as soon as it sees that others need it. A region that keeps its
 /// excess is presumed partitioned, and the others share the rest.

@@ -1,4 +1,5 @@
-//! What a ledger has free when loans of different lengths back its leases.
+//! Works out how much of a bucket's pool is free to lease for a given time, when part of its rate is on loan
+//! from regions' reserves. Loans end at different times, and only earlier releases made them.
 
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
@@ -13,7 +14,8 @@ impl Ledger {
         (self.free(capacity).1 - self.level.tokens).or_zero()
     }
 
-    /// The most that this record's region could hold until Raft time `end`, including its current lease.
+    /// The most rate and burst that this record's region could hold until Raft time `end`, including its
+    /// current lease.
     pub(super) fn free_for(
         &self,
         capacity: &PoolCapacity<'_>,

@@ -1,4 +1,5 @@
-//! What differs below the feature level of the previous release, and the step up to it.
+//! Behaviour at old *feature levels*, and the conversion of the pool's state when the level rises. A feature
+//! level is a version number that all daemons in the cluster support.
 
 use crate::Pool;
 use crate::cluster::Cluster;
@@ -11,7 +12,8 @@ use quorate_quota::policy::{Division, Mode, Policy, Share};
 use std::sync::Arc;
 
 impl Cluster {
-    /// Whether the pool allots quotas, which requires that all members support it.
+    /// Whether the pool hands out a quota's tokens as allotments instead of timed leases. All members must
+    /// support that.
     #[must_use]
     pub fn allots_quotas(&self) -> bool {
         self.feature_level() >= NameDataset::FEATURE_LEVEL
@@ -50,8 +52,9 @@ impl Pool {
         }
     }
 
-    /// From [`LIVENESS_LEASES`] on, a default reserve holds a token. That is a policy version of its own,
-    /// because the pool must shrink before the reserves grow.
+    /// Redivides the limits so that each default reserve holds at least one token, as it does from
+    /// [`LIVENESS_LEASES`] on. That takes a new policy version, because the pool must shrink before the
+    /// reserves grow.
     pub(crate) fn add_floors(&mut self, applied: &mut Applied) {
         let differs = |(_, policy, division): (_, &Arc<Policy>, Option<&Division>)| {
             division.map(Division::pool) != self.cluster.divide(policy).as_ref().map(Division::pool)
@@ -78,7 +81,8 @@ impl Policies {
 }
 
 impl PolicySlot {
-    /// Whether a reserve loan may be running. A revision that allows loans stays live until they have ended.
+    /// Whether a region may still be lending the pool part of its reserve under this policy. A revision that
+    /// allows such loans stays in effect until they have ended.
     pub(crate) fn may_lend(&self, feature_level: u32) -> bool {
         feature_level < LIVENESS_LEASES && self.revisions.iter().any(PolicyRevision::allows_loans)
     }
@@ -89,7 +93,8 @@ impl PolicySlot {
         self.may_lend(feature_level) && self.policy().is_some_and(split)
     }
 
-    /// Like [`Self::all_usable`], but skips revisions that remove the policy.
+    /// The reserve that each region may use. Like [`Self::all_usable`], but skips revisions that remove the
+    /// policy.
     pub(crate) fn all_usable_ignoring_removal(&self) -> Vec<Share> {
         let present = self.revisions.iter().filter(|revision| revision.policy.is_some());
         if present.clone().count() == self.revisions.len() {

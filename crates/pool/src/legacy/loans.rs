@@ -1,9 +1,10 @@
-//! Loans of idle reserve, as 0.2.0 made them: a region lends part of its reserve's rate to the pool for
-//! [`LOAN_LENGTH`].
+//! Loans of idle reserve, as release 0.2.0 made them. A region's *reserve* is the rate that it has without a
+//! lease. It could lend part of that to the pool for [`LOAN_LENGTH`].
 //!
-//! The lender's store resumes without a message, so a loan backs only leases that end before it. A new term
-//! voids it, because the Raft clock has lost an unknown time. The pool keeps even a void loan until it ends:
-//! a store that has lost its data must not refill before.
+//! The lender's Redis takes the rate back without a message, so the pool uses a loan only for leases that end
+//! before it. A new Raft term makes the loan *void*, because the Raft clock stood still for an unknown time.
+//! The pool remembers even a void loan until it ends, since a Redis that has lost its data must not refill
+//! before then.
 
 use crate::entry::{LeaseRequest, RegionId};
 use quorate_quota::amount::{Micros, Rate};
@@ -40,7 +41,7 @@ pub(crate) struct Loans {
     sweep_after: Option<BucketId>,
 }
 
-/// The loans to one bucket's pool, as an entry of `term` sees them.
+/// The loans to one bucket's pool. Only those made in the Raft `term` are valid.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BucketLoans<'a> {
     loans: &'a [ReserveLoan],
@@ -103,7 +104,7 @@ impl Loans {
 }
 
 impl<'a> BucketLoans<'a> {
-    /// The loans that can back a lease after Raft time `at`.
+    /// The loans whose rate the pool can lease out after Raft time `at`.
     pub(crate) fn valid_after(self, at: Micros) -> impl Iterator<Item = &'a ReserveLoan> {
         let valid = move |loan: &&ReserveLoan| loan.until > at && loan.term == self.term;
         self.kept(at).filter(valid)

@@ -10,7 +10,8 @@ use crate::entry::{
 /// An operation in the log of an earlier release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LegacyOp {
-    /// Replaces all policies without a note. Unlike today's change, it does not raise the feature level.
+    /// Replaces all policies, without a note for the audit trail. Unlike today's operation, it does not raise
+    /// the feature level.
     SetPolicies(SetPolicies),
     /// An operator refills a token bucket.
     ResetBucket(ResetBucket),
@@ -18,8 +19,9 @@ pub enum LegacyOp {
     RequestWindowLease(WindowLeaseRequest),
     /// A region of 0.2.0 lends idle reserve along with a lease request.
     LendReserve(LendReserve),
-    /// A request for a lease of a token bucket, with its kept part and turn if it has any. It names no
-    /// incarnation, so the pool assumes that of the region's record.
+    /// A request for a lease of a token bucket. It may say how much to keep in a partition, and book a turn.
+    /// It does not name the incarnation (stretch of liveness) of the lease, so the pool assumes that of the
+    /// region's record.
     RequestTokens(RateRequest, Option<Box<(LeaseRetention, Option<TurnBooking>)>>),
 }
 

@@ -1,9 +1,11 @@
-//! The most that each holder of a quota may have spent in the running windows, and what it may have next.
-//! From feature level 7 on, [schedules](crate::schedules) take over once such windows have ended.
+//! Limits what each region and the pool get when an earlier release changes a quota during a running window.
+//! It records the largest share that each has had, its *peak*. From feature level 7 on,
+//! [schedules](crate::schedules) take over once such windows have ended.
 //!
-//! The *holders* of a window are the pool and the regions. The pool does not know what a region has spent, so
-//! it presumes that each holder has spent the most that it ever had. A change therefore picks *holdings* that
-//! are as close to the new division as two rules allow:
+//! The *holders* of a window are the pool and the regions, and their *holdings* are the shares that they
+//! actually get. The pool does not know what a region has spent, so it presumes that each holder has spent
+//! the most that it ever had. A change therefore picks holdings that are as close to the new division as two
+//! rules allow:
 //!
 //! - They are at least the holdings of every earlier quota that is not larger. So a raise distributes its
 //!   difference, and a restored quota has its former holdings again.
@@ -25,25 +27,30 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 
-/// From this feature level on, the pool records holdings. Below it, a change that moves shares freezes them.
+/// From this feature level on, the pool records each holder's largest share. Below it, a change that moves
+/// shares leaves each holder its smallest share until the window ends.
 pub(crate) const RECORDS_PEAKS: u32 = 6;
 
-/// The most successive reductions on record. One more freezes the shares.
+/// The most successive reductions of one quota that are recorded. After one more, no share can grow until the
+/// window ends.
 const STEPS_MAX: usize = 64;
 
 /// The quotas that have changed during a running window, by policy id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Peaks(BTreeMap<u32, PeakHistory>);
 
+/// The shares that pool and regions have had of one quota during its running windows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PeakHistory {
     /// The history concerns windows that start before this cluster time. `Micros::MAX` until the change
     /// settles.
     before: Micros,
-    /// The holdings, from the largest quota down to the one in force. Empty if some change went unrecorded.
+    /// The shares under each size of the quota, from the largest down to the one in force. Empty if some
+    /// change went unrecorded.
     steps: Vec<PeakHoldings>,
 }
 
+/// The shares of the pool and the regions under one size of a quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PeakHoldings {
     /// The quota with its overshoot. The holders have at most this in all.
@@ -68,7 +75,8 @@ impl PeakHoldings {
         other.parts.iter().enumerate().all(|(holder, part)| *part <= self.part(holder))
     }
 
-    /// Grows towards `target`, but not past `ceiling`. The pool comes first, because it serves every region.
+    /// Grows these shares towards `target`, but not past `ceiling`. The pool comes first, because it serves
+    /// every region.
     fn grown(mut self, target: &Self, ceiling: Option<&Self>) -> Self {
         self.parts.resize(self.parts.len().max(target.parts.len()), Tokens::ZERO);
         let room = |(holder, part): (usize, &Tokens)| {
@@ -106,7 +114,8 @@ impl PeakHistory {
 }
 
 impl Peaks {
-    /// Drops an uncapped quota's record, if `layout` gives all of its holdings. Returns its largest quota.
+    /// Forgets an uncapped quota's past shares, if `layout` gives every holder at least as much. Returns the
+    /// largest quota on record, or `None` if the past shares are still needed.
     pub(super) fn hand_over(&mut self, slot: &PolicySlot, layout: &Layout) -> Option<u64> {
         let (policy, now) = slot.policy().zip(slot.division())?;
         let Some(history) = self.0.get(&slot.id) else { return Some(0) };
@@ -124,19 +133,20 @@ impl Peaks {
         Some(quotas.into_iter().max().unwrap_or(0))
     }
 
-    /// Whether the quota's holdings are on record, and so decide its caps.
+    /// Whether the quota's past shares are all recorded, so that its caps can be computed from them.
     pub(crate) fn is_recorded(&self, policy: u32) -> bool {
         self.0.get(&policy).is_some_and(|history| !history.steps.is_empty())
     }
 
-    /// The most that the region has had of the quota, in the windows that start before a cluster time.
+    /// The largest share that the region has had of the quota, with the cluster time before which the
+    /// affected windows start.
     pub(crate) fn largest_share(&self, policy: u32, region: RegionId) -> Option<(Micros, Tokens)> {
         let history = self.0.get(&policy)?;
         Some((history.before, history.steps.first()?.part(usize::from(region.0).saturating_add(1))))
     }
 
-    /// Gives each holder all of its share, if the quota's change has settled. The record keeps what holders
-    /// had before, so that a later change hands nothing out again.
+    /// Gives the pool and each region their whole share, if the quota's change has settled. The record of
+    /// earlier shares stays, so that a later change does not hand the same tokens out again.
     pub(crate) fn give_back(&mut self, policy: u32, windows: &mut WindowCaps, policies: &Policies) {
         let is_settled = windows.capped_before(policy).is_some_and(|before| before != Micros::MAX);
         let Some((_, division)) = policies.quota(policy).filter(|_| is_settled) else { return };
@@ -204,8 +214,9 @@ impl Peaks {
         !history.step(division) || is_capped || division.pooled != was.division.pooled
     }
 
-    /// Forgets a capped quota's history if its windows have ended. A region may also have just begun the next
-    /// window, with shares that the record does not show.
+    /// Forgets a capped quota's past shares if its capped windows have ended. If they are about to end, marks
+    /// the record as incomplete: a region may just have begun the next window, with shares that it does not
+    /// show.
     fn close_ended(&mut self, id: u32, policy: &Policy, windows: &mut WindowCaps, now: Option<Micros>) {
         let Some(before) = windows.capped_before(id).filter(|before| *before != Micros::MAX) else { return };
         if now.is_some_and(|now| !is_running(policy, before, now)) {
@@ -216,7 +227,7 @@ impl Peaks {
         }
     }
 
-    /// Sets the caps of each recorded quota to its holdings.
+    /// Caps each recorded quota at the shares that were picked for its latest change.
     pub(crate) fn set_caps(&self, windows: &mut WindowCaps, policies: &Policies) {
         for (id, history) in &self.0 {
             let Some((held, (_, division))) = history.steps.last().zip(policies.quota(*id)) else { continue };
@@ -228,7 +239,8 @@ impl Peaks {
         }
     }
 
-    /// Limits the histories of settled changes to the windows that have begun by `cluster_time`.
+    /// For each quota whose change has settled, restricts its past shares to the windows that have begun by
+    /// `cluster_time`.
     pub(crate) fn note_settled(&mut self, policies: &Policies, cluster_time: Option<Micros>) {
         self.0.retain(|id, history| {
             let Some(slot) = policies.slot(*id) else { return false };
@@ -239,7 +251,8 @@ impl Peaks {
         });
     }
 
-    /// Drops the histories that concern no running window. A policy without windows may become a quota again.
+    /// Forgets the past shares that concern no running window. Keeps those of a policy without windows, which
+    /// may become a quota again.
     pub(crate) fn drop_ended(&mut self, policies: &Policies, cluster_time: Micros) {
         self.0.retain(|id, history| {
             policies.quota(*id).is_none_or(|(policy, _)| is_running(policy, history.before, cluster_time))

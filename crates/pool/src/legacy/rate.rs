@@ -1,4 +1,7 @@
-//! Allocation for token buckets: rate, burst and tokens under a lease.
+//! Decides a region's timed lease of a token bucket (its rate, burst and tokens), as earlier releases did.
+//!
+//! To *push* is to add to a region's lease without a new request from it. A *loan* is rate that a region has
+//! lent to the pool from its reserve, the part of the limit that it has without a lease.
 
 use super::contention::{PUSH_WINDOW, SHARES_TOKENS, lacks_tokens, others_lack_tokens};
 use super::fair_share::{MaxMinShare, fair_shares, need, on_demand};
@@ -10,10 +13,11 @@ use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::lease_times::LEASE_MIN;
 
-/// Do not shorten a lease to gain less than this part of the fair share.
+/// A lease is shortened to get more rate only if it gains at least this part of the fair share, in parts per
+/// million.
 const LEASE_GAIN_PPM: i64 = 2_000;
 
-/// The lease length for tokens on demand: long enough for them to arrive and be spent.
+/// The length of a lease that grants only tokens and no rate: long enough for them to arrive and be spent.
 const LEASE_ON_DEMAND: Micros = Micros::seconds(3);
 
 /// Rounding makes successive shares of a burst differ by up to this much.
@@ -53,8 +57,8 @@ pub(crate) fn decide(
         burst = burst.min(record.burst);
         rate = rate.min(record.rate);
     }
-    // The pool is overcommitted when a new term voids loans or a limit shrinks. The first requester should
-    // not bear the whole loss, so it keeps its fair share until its current lease ends.
+    // The pool is overcommitted when a new Raft term cancels loans or a limit shrinks. The first requester
+    // should not bear the whole loss, so it keeps its fair share until its current lease ends.
     let retained = due.rate.min(record.rate);
     let (rate, lease) =
         if rate < retained && record.expires > ledger.at { (retained, Micros::ZERO) } else { (rate, lease) };
@@ -138,7 +142,8 @@ pub(crate) fn distribute(
     pushed
 }
 
-/// The increment to push to this record's region, if it is large enough to be useful.
+/// The rate, burst and tokens to add unasked to this record's lease, to bring it towards its fair share
+/// `due`. `None` if the region cannot take more now, or the amount is too small to be useful.
 fn push_for(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,

@@ -1,10 +1,10 @@
-//! What only the lease records of earlier releases hold.
+//! Reads and writes the parts of a lease record that only earlier releases use.
 
 use crate::entry::LeaseRequest;
 use crate::record::{LeaseFlags, LeaseRecord, RegionNeed, Shortage};
 use quorate_quota::amount::{Micros, Tokens};
 
-/// Below feature level 7 a debt takes the place of a claim, as a negative number.
+/// Below feature level 7, a region's debt is stored as a negative need, in place of its unmet demand.
 impl RegionNeed {
     pub(crate) fn owing(debt: Tokens) -> Self {
         Self(-debt.or_zero())
@@ -16,7 +16,8 @@ impl RegionNeed {
         (-self.0).or_zero()
     }
 
-    /// A `debt` that the `granted` tokens pay must not displace the `claim` of the callers that wait.
+    /// What to store as a region's need after a grant: its `debt` if the `granted` tokens do not cover that,
+    /// and otherwise the `claim` of its waiting callers.
     pub(crate) fn after_grant(claim: Tokens, debt: Tokens, granted: Tokens) -> Self {
         if debt > granted { Self::owing(debt) } else { Self::wanting(claim) }
     }

@@ -1,4 +1,5 @@
-//! Resets of token buckets that add tokens. Today a reset is a correction to the full limit.
+//! Resets a token bucket by adding tokens, as earlier releases did. Today a reset sets the bucket's level to
+//! the full limit instead.
 
 use crate::Pool;
 use crate::capacity::PoolCapacity;
@@ -60,7 +61,7 @@ impl Pool {
 
 impl Ledger {
     /// Fills the pool and grants each timed lease its burst again. Returns the regions whose records changed.
-    /// A region fills a lease that is tied to its liveness by itself, along with its reserve.
+    /// If a lease has no fixed expiry, its region fills it by itself, along with its reserve.
     ///
     /// An unconfirmed offer to shrink is withdrawn, because that burst is not back in the pool yet.
     fn reset(&mut self, capacity: &PoolCapacity<'_>) -> Vec<RegionId> {

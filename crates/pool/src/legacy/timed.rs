@@ -1,4 +1,5 @@
-//! Leases of token buckets and quotas that end at a fixed time.
+//! Answers requests for leases of token buckets and quotas that expire at a fixed time, as earlier releases
+//! did.
 
 use crate::allocate::offer::{Allocation, LeaseEffect, note_demand, write};
 use crate::capacity::PoolCapacity;
@@ -16,9 +17,8 @@ const TRACKS_DEBTS: u32 = 5;
 /// Takes back what the region releases, allocates, writes the record, and offers freed capacity to other
 /// regions.
 ///
-/// During a `reset`, the region keeps granted tokens that it has not installed
-/// yet. They and the reset's refill of its reserve count towards its level, so the lease leaves room for
-/// both.
+/// During an operator's `reset`, the region keeps granted tokens that it has not installed yet. Those count
+/// towards its level, as do the tokens that the reset adds to its reserve. So the lease leaves room for both.
 pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
@@ -135,8 +135,8 @@ impl Ledger {
 }
 
 impl Reset {
-    /// The region's reset tokens that are missing from the request's level, because the request predates the
-    /// reset.
+    /// The tokens that this reset gives the region and that its lease request's `level` does not include,
+    /// because the request predates the reset.
     fn unreported(&self, request: &LeaseRequest) -> Tokens {
         if request.seen.raft_time >= self.at {
             return Tokens::ZERO;

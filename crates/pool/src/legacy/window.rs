@@ -1,4 +1,4 @@
-//! Window leases: how a cluster shares a quota until all members support
+//! Timed leases of a quota's tokens. A cluster uses them only until all its members support
 //! [allotments](crate::allocate::allotments).
 
 use crate::allocate::offer::Allocation;

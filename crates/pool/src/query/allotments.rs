@@ -1,4 +1,5 @@
-//! What the pool has allotted of a quota's window.
+//! Reads the *allotments* of a quota's window: the tokens that the pool has handed each region to spend from
+//! its store (its Redis). A *standing* allotment is one that a region gets in every window without asking.
 
 use crate::Pool;
 use crate::entry::RegionId;
@@ -7,7 +8,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 
-/// A region's standing allotment in one window, until it sends a lease request there.
+/// The tokens that a region has in one window without asking. Applies until it sends a lease request for that
+/// window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StandingAllotment {
     /// The tokens that the region's store may add to the window's bucket.
@@ -17,8 +19,9 @@ pub struct StandingAllotment {
 }
 
 impl Pool {
-    /// The total allotted to the data that the region's store has in `epoch`, once it has identified that.
-    /// Leaves out a [standing allotment](Self::standing) that the store may not have taken.
+    /// The total allotted to the data that the region's store has in `epoch`. `None` until the region has
+    /// identified that data. Leaves out a [standing allotment](Self::standing) that the store may not have
+    /// taken.
     #[must_use]
     pub fn allotment(&self, bucket: BucketId, region: RegionId, epoch: u64) -> Option<Tokens> {
         let since = self.cluster.datasets.first_epoch_with_data(region, epoch)?;
@@ -27,8 +30,8 @@ impl Pool {
         Some(record.map_or(Tokens::ZERO, |record| record.burst))
     }
 
-    /// The region's standing allotment of `bucket`, which is the bucket `name` in this `window`. `pool` is
-    /// the pool's part of the limit, as the region knows that limit.
+    /// The region's standing allotment in one `window`. `bucket` is the id for that window, and `name` the
+    /// bucket's id without a window. `pool` is the pool's part of the limit, as the region knows that limit.
     #[must_use]
     pub fn standing(
         &self,
@@ -49,6 +52,8 @@ impl Pool {
         StandingAllotment { usable: usable.min(most), counted }
     }
 
+    /// The standing tokens that the pool counts for the region `me` in this window. `None` if no standing
+    /// allotment applies.
     fn counted_standing(
         &self,
         (policy, name): (u32, Option<BucketId>),
@@ -56,7 +61,7 @@ impl Pool {
         me: RegionId,
     ) -> Option<Tokens> {
         self.limits.policies.slot(policy).filter(|slot| self.limits.may_have_standing(slot))?;
-        // The ledger of an ended window is gone, and with it what other regions have got.
+        // The ledger of an ended window is gone, so the pool no longer knows what other regions have got.
         self.cluster.now().filter(|now| *now < window.end)?;
         if let Some(ledger) = self.ledgers.buckets.get(&bucket) {
             let since = self.cluster.dataset_first_epoch(me)?;
@@ -83,8 +88,9 @@ impl Pool {
         awaited.find_map(|(region, reductions)| (region == me).then_some(reductions))
     }
 
-    /// What the region's present data has spent of the window that begins at `start`, if usage tells that.
-    /// It includes the stated drift, which the pool's level has been given or has given up.
+    /// The tokens that the region's present store data has spent in the window that begins at `start`. `None`
+    /// unless usage was counted for the whole window. Includes the drift that the region has reported between
+    /// its bucket and its usage count, for which the pool's level is already adjusted.
     pub(crate) fn reported_use(
         &self,
         id: u32,

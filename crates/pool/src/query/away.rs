@@ -1,7 +1,8 @@
-//! What a quota's pool may allot beyond its level, because regions that are [away](crate::presence) hold it.
+//! Lets a quota's pool allot the tokens of regions that are [away](crate::presence), meaning unreachable, to
+//! the other regions. Only policies that accept such an overshoot do this.
 //!
-//! The level then falls below zero, as after a lowered quota. So a region that is back returns what it has
-//! left, and what both sides have spent stays owed until the window ends.
+//! The pool's level then falls below zero, as after a lowered quota. So a region that comes back returns what
+//! it has left. Whatever was spent twice remains a debt until the window ends.
 
 use super::reach::Viewpoint;
 use super::views::QuotaView;
@@ -14,7 +15,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 
 impl Pool {
-    /// [`Self::quota`], in which the tokens of regions that are away count as the pool's.
+    /// Like [`Self::quota`], but counts the tokens of unreachable regions as the pool's, if the policy allows
+    /// that.
     #[must_use]
     pub fn quota_in_reach(
         &self,
@@ -42,7 +44,8 @@ impl Pool {
         })
     }
 
-    /// What regions that are away hold of a quota's window, as far as the pool may allot it to `me`.
+    /// The tokens of a quota's window that unreachable regions hold, and that the pool may allot to `me` as
+    /// well.
     pub(crate) fn held_by_away(&self, of: (u32, BucketId, KnownCapacity<'_>), me: RegionId) -> Tokens {
         self.viewpoint_if_region_away(of, self.cluster.raft_time, me)
             .map_or(Tokens::ZERO, |viewpoint| viewpoint.held_by_away())
@@ -64,7 +67,8 @@ impl Pool {
 }
 
 impl Viewpoint<'_> {
-    /// Whether `me` may be allotted what this region holds. Only a live region knows that the others renew.
+    /// Whether `me` may be allotted the tokens of `region`, because that is unreachable. `me` must be live
+    /// itself, or it could not know which regions still send heartbeats.
     pub(super) fn may_use(&self, region: RegionId) -> bool {
         region != self.me
             && self.capacity.is_away(region, self.ledger.at)

@@ -1,4 +1,6 @@
-//! Levels and balances of ledgers, for verdicts, status pages and invariant checks.
+//! Reads how much of a bucket is reserved, leased and free, for decisions, status pages and invariant checks.
+//! A *ledger* is the pool's state of one bucket, and its *level* is the tokens that the pool has left to
+//! grant.
 
 use crate::Pool;
 use crate::ledger::Breach;
@@ -23,23 +25,23 @@ pub struct LedgerView {
     pub free_burst: Tokens,
     /// The ledger did not balance, so the pool grants nothing.
     pub frozen: bool,
-    /// Live leases and tombstones, at most one per region.
+    /// The regions' lease records, at most one each. Some may be of leases that have ended.
     pub records: Vec<LeaseRecord>,
 }
 
-/// The balance of one bucket: `reserved + leased + free = whole`, in micro-tokens whatever its scale. Bursts
-/// include the overshoot.
+/// How one bucket's limit is accounted for: `reserved + leased + free = whole`. Amounts are in millionths of
+/// a token, whatever the policy's scale. Bursts include the allowed overshoot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LedgerBalance {
-    /// The whole limit, including [`Self::added`] and what the books have moved. Until regions acknowledge a
-    /// reduction, also their old reserves.
+    /// The whole limit, including [`Self::added`] and what reconciliation with usage has added. Until regions
+    /// acknowledge a reduction, it also includes their old reserves.
     pub whole: (Rate, Tokens),
     /// An operator's signed adjustment to a quota's window.
     pub added: Tokens,
     /// All reserves. While a change settles, the larger of the old and new reserve counts.
     pub reserved: (Rate, Tokens),
-    /// Each region's liability, including orphaned leases. Nothing for a lease that the other regions may
-    /// use.
+    /// The rate and burst that each region may be using, including former leases that it cannot return. Zero
+    /// for an unreachable region whose lease the others may use.
     pub leased: Vec<(Rate, Tokens)>,
     /// The unleased rate and burst. Negative while a policy shrinks.
     pub free: (Rate, Tokens),
@@ -47,8 +49,8 @@ pub struct LedgerBalance {
     pub level: Tokens,
     /// The ledger did not balance, so the pool grants nothing.
     pub frozen: bool,
-    /// Whether regions may for a while hold more than fits: after the bucket's own size is lowered, or when a
-    /// region is back whose part the others have used.
+    /// Whether regions may legitimately hold more than the limit for a while. That happens after a bucket's
+    /// own limit is lowered, or when an unreachable region returns whose part the others have used.
     pub fits_later: bool,
 }
 
@@ -87,7 +89,8 @@ impl Pool {
         };
         let leased: Vec<_> =
             self.members().map(|m| ledger.record(m.id).map(&mut leased_by).unwrap_or_default()).collect();
-        // In an older log, even a void loan may still back a lease.
+        // In the log of an earlier release, a lease may still rely on a loan of reserve that is no longer
+        // valid.
         let lent: Rate = capacity.loans.kept(ledger.at).map(|loan| loan.rate).sum();
         let void = lent - capacity.loans.rate(ledger.at);
         let added = self.limits.corrections.added(&bucket);
@@ -113,8 +116,8 @@ impl Pool {
         })
     }
 
-    /// A sliding limit's slots without its overshoot, less those that no store's present data accounts for.
-    /// `None` for other limits.
+    /// The slots of a sliding limit that regions can use: the limit without its overshoot, less the slots
+    /// that are still counted for lost store data. `None` for other limits.
     #[must_use]
     pub fn usable_slots(&self, policy: u32, bucket: BucketId, raft_time: Micros) -> Option<Tokens> {
         let (capacity, ledger) =
@@ -140,9 +143,9 @@ impl Pool {
             let window = self.ledgers.window(*id);
             let capacity = self.limits.capacity(&self.cluster, ledger.policy, *id, window.map(|w| w.start));
             let Some(capacity) = capacity else { return Ok(()) };
-            // The pool rebases a ledger only at its next use if the bucket's own limit changed, or if its
-            // window ended, which takes away the tokens that an operator gave back. The same goes for a
-            // region's return.
+            // Some changes reach a ledger only at its next use, so check an updated copy. These are a change
+            // of the bucket's own limit, the return of an unreachable region, and the end of its window,
+            // which takes away the tokens that an operator gave back.
             let lags = capacity.has_layout()
                 || capacity.spares_away_regions()
                 || window.is_some_and(|window| window.end <= now);

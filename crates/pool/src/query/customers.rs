@@ -1,4 +1,4 @@
-//! Reads the customers, their shares and their usage.
+//! Reads the registered customers, how their limits are divided among regions, and their usage.
 
 use crate::Pool;
 use crate::customers::CustomerEvent;
@@ -64,7 +64,7 @@ impl Pool {
         self.limits.customers.events()
     }
 
-    /// Grows with every change of customers that may have lowered a bucket's limit.
+    /// A counter that grows with every change of customers that may have lowered a bucket's limit.
     #[must_use]
     pub fn customer_reductions(&self) -> u64 {
         self.limits.customers.reductions()
@@ -80,7 +80,7 @@ impl Pool {
         &self.gaps
     }
 
-    /// The cluster time of the last news of a gap in usage, or zero.
+    /// The cluster time at which the pool last learnt that usage may have been lost. Zero if it never has.
     #[must_use]
     pub fn last_gap_at(&self) -> Micros {
         self.usage.last_lost_at().max(self.gaps.last_noted_at()).unwrap_or_default()
@@ -127,7 +127,8 @@ impl Pool {
         policy.map(|policy| policy.scale).unwrap_or_default()
     }
 
-    /// Like [`Self::division`], for a bucket that may have a size of its own.
+    /// How a bucket's limit is divided among regions and pool. Unlike [`Self::division`], this allows for a
+    /// customer's own limit.
     #[must_use]
     pub fn division_of(&self, policy: u32, bucket: BucketId) -> Option<Cow<'_, Division>> {
         Some(self.capacity(policy, bucket, self.cluster.raft_time)?.division)

@@ -1,4 +1,5 @@
-//! Reads the parts of a prepaid balance that [expire at a date](crate::dated).
+//! Reads prepaid credit that [expires at a date](crate::dated). A *dated part* is the credit of one balance
+//! that expires at one date.
 
 use crate::Pool;
 use crate::dated::{DatedCredit, ExpiryStage};
@@ -9,7 +10,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, is_unpaid};
 
 impl Pool {
-    /// The dated parts of a bucket, by the usage that regions have reported.
+    /// A bucket's expiring credit, after deducting the usage that regions have reported.
     #[must_use]
     pub fn dated_credit(&self, bucket: BucketId) -> Option<DatedCredit> {
         let mut credit = self.credit_after_usage(bucket, None)?;
@@ -17,13 +18,14 @@ impl Pool {
         Some(credit)
     }
 
-    /// The dated parts of each of the customer's buckets that has had any.
+    /// The expiring credit of each of the customer's buckets that has had any.
     pub fn dated_credits(&self, customer: CustomerId) -> impl Iterator<Item = DatedCredit> {
         self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
     }
 
     /// Whether an expiry of credit waits for the region to report all its spending `until` this cluster time.
-    /// An idle log has few entries, so an expiry that is due by then waits for such a report too.
+    /// Also true if an expiry is merely due by then, because an idle log has few other entries that would
+    /// trigger it.
     #[must_use]
     pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
@@ -49,8 +51,8 @@ impl Pool {
         Some(credit)
     }
 
-    /// The settled usage of prepaid credit. Tokens that came back twice, by a repayment and a refund, count
-    /// as already charged again.
+    /// The tokens spent of prepaid credit, without open estimates. If credit got the same tokens back twice,
+    /// from a quota's repayment and from a refund, the surplus counts as spent.
     pub(crate) fn credit_used(&self, bucket: BucketId) -> Option<i64> {
         let overpaid = self.advances.concerning(bucket).map(|(_, advance)| advance.overpaid());
         let row = self.usage.row(bucket)?;
@@ -58,8 +60,8 @@ impl Pool {
         Some(overpaid.fold(row.used.saturating_sub(held), i64::saturating_add))
     }
 
-    /// What a bucket with dated parts could have spent, had none expired. `None` while its customer is not
-    /// registered, and so has a limit of 0.
+    /// The total credit that a bucket has been given, including what has expired. `None` if it has no
+    /// expiring credit, or while its customer is not registered and so has a limit of 0.
     pub(crate) fn size_without_expiries(&self, bucket: BucketId) -> Option<i64> {
         let credit = self.expiries.get(bucket)?;
         let terms = self.customers().get(CustomerId::in_bucket(bucket)).and_then(|of| of.terms.as_ref());

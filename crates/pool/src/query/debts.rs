@@ -1,15 +1,16 @@
-//! Regions' debts, as other regions see them.
+//! Reads regions' debts, the tokens charged beyond what their part of a bucket held, as other regions see
+//! them.
 //!
-//! Usage charged afterwards, and requests admitted ahead of their lease, take a region's bucket below zero.
-//! The region then requests tokens and reports the debt. Granted tokens pay it off, and the rest stays on the
-//! record. Other regions read it there. What exceeds the debtor's overdraft makes them deny requests that
-//! their own share does not cover.
+//! A region's bucket goes below zero through usage that is charged afterwards, or requests admitted ahead of
+//! their lease. The region then requests tokens and reports the debt. Granted tokens pay it off, and the rest
+//! stays on its lease record, where other regions read it. A region may owe up to its *overdraft*. Beyond
+//! that, its debt makes the others deny requests that their own share does not cover.
 //!
 //! A token bucket's debt shrinks as the bucket refills. A quota's stays until the region updates it or the
 //! window ends.
 //!
-//! Permits have no debts, but their holders may have more than a lowered limit. That counts as one, so that
-//! the other regions leave their reserves alone.
+//! Permits (concurrency slots) have no debts, but regions may hold more of them than a lowered limit allows.
+//! That excess counts as a debt, so that the other regions do not use their reserves.
 
 use super::slots::SlotViewpoint;
 use crate::Pool;
@@ -39,7 +40,8 @@ impl Pool {
         ledger.record(region).map_or(Tokens::ZERO, |record| record.debt_at(raft_time, &capacity).0)
     }
 
-    /// What regions other than `me` owe beyond their overdraft and the pool cannot cover, if anything.
+    /// The debt of regions other than `me` that exceeds both their overdrafts and the pool's tokens. `None`
+    /// if there is none.
     #[must_use]
     pub fn uncovered_debt(&self, me: RegionId, bucket: BucketId, raft_time: Micros) -> Option<UncoveredDebt> {
         if let Some(policy) = self.ledgers.policy_of(bucket).filter(|policy| self.leases_permits(*policy)) {
@@ -92,8 +94,8 @@ impl Pool {
         tokens.is_positive().then_some(UncoveredDebt { tokens, lasts, ..UncoveredDebt::default() })
     }
 
-    /// The tokens in regions that are about to pay the debts. A holder's store has given them up before
-    /// its record says so, and must not count the debt against what it has left.
+    /// The unspent tokens that other regions are about to return to pay the debts. A region's store gives
+    /// them up before its lease record shows that, so the debt must not also count against what it has left.
     fn claimed_for_debts(&self, ledger: &Ledger) -> Tokens {
         if ledger.records.iter().any(|record| record.has_debt() && !rate::is_claiming(ledger, record)) {
             return Tokens::ZERO;

@@ -1,4 +1,5 @@
-//! Reads customers' histories, their anchors, and what corrections have added.
+//! Reads each customer's *history* (the log of changes made to it), the time from which its windows count
+//! (its *anchor*), and the tokens that operators' corrections have added to buckets.
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
@@ -11,7 +12,8 @@ use quorate_quota::customers::CustomerId;
 use std::collections::BTreeMap;
 
 impl Pool {
-    /// The customer's history, newest first. Below feature level 11, only what is still in the audit trail.
+    /// The changes made to the customer, newest first. Below feature level 11, only those still in the audit
+    /// trail.
     #[must_use]
     pub fn customer_history(&self, customer: CustomerId) -> Vec<(HistoryChange, &ChangeNote)> {
         if !self.histories.has_begun() {
@@ -30,7 +32,7 @@ impl Pool {
         if let Some(of_restart) = self.histories.restart_anchors.get(&customer) {
             return (*of_restart == anchor).then_some(anchor);
         }
-        // Of a restart below feature level 11, only the history tells.
+        // A restart below feature level 11 is recorded only in the customer's history.
         let is_restart = |(change, _): (HistoryChange, _)| match change {
             HistoryChange::Made(CustomerEventKind::Restarted { .. }) => Some(true),
             HistoryChange::Made(CustomerEventKind::Set(_)) => Some(false),

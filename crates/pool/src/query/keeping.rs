@@ -1,6 +1,7 @@
-//! How much of their leases regions keep when they reach no majority. The bound does not depend on it.
+//! Decides the *kept part* of each lease: how much of it a region may go on using when it is cut off from the
+//! Raft majority. The limit holds whatever is decided here.
 //!
-//! A region whose store hides failovers keeps nothing, but the others still leave it its share.
+//! A region keeps nothing if its Redis could fail over unnoticed. The other regions still leave it its share.
 
 mod shares;
 
@@ -12,14 +13,17 @@ use quorate_quota::bucket::{BucketId, RateAndBurst};
 use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
 use shares::RegionPart;
 
-/// How a failover of a region's store affects kept parts: the parts of leases that outlast its liveness.
+/// How a failover of a region's Redis would affect its kept parts: the parts of leases that it may go on
+/// using in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failovers {
-    /// Kept parts end with the leases, or there are no failovers.
+    /// The store has no failovers, or a failover ends the kept parts together with the leases.
     Harmless,
-    /// Replicas may use kept parts on the replaced server, so they serve nobody else for half a minute.
+    /// The region's other daemons may go on using kept parts on the replaced Redis server. So nobody else can
+    /// have those parts for half a minute.
     Strand,
-    /// A failover could undo a return unnoticed, and the excess would last an hour.
+    /// A failover could go unnoticed and bring back a lease that the region has returned. The region would
+    /// then hold too much for an hour.
     Hidden,
 }
 
@@ -39,12 +43,12 @@ impl Pool {
             return LeaseRetention { own: room, all };
         };
         let own = room.at_most(RateAndBurst { rate: all.rate.mul_div(burst.0, all.burst.0), burst });
-        // The pool would raise the part again by whatever is left of `all`.
+        // Lower `all` too, or the pool would raise the region's kept part again by whatever is left of it.
         LeaseRetention { own, all: all.less(room.less(own)) }
     }
 
-    /// The largest kept parts that the region may ask for. A region that is cut off uses these, since nobody
-    /// would get what it gave up.
+    /// The most of its lease that the region may ask to keep in a partition. A region that is already cut off
+    /// uses this, since no other region would get what it gave up.
     #[must_use]
     pub fn lease_retention_max(
         &self,
@@ -62,8 +66,8 @@ impl Pool {
         LeaseRetention { own, all }
     }
 
-    /// The region's fair share of the burst that `all` regions together keep. `None` unless another region
-    /// keeps less than its share.
+    /// The region's fair share of `all`, the burst that all regions together may keep in a partition. `None`
+    /// unless another region keeps less than its share.
     fn share_beside_short_region(
         &self,
         (policy, bucket): (u32, BucketId),
@@ -89,8 +93,9 @@ impl Pool {
         all().any(|(region, share)| region != me && share.is_short()).then_some(own.due)
     }
 
-    /// Whether regions plan their leases for `on_partition: keep`. A sole region keeps its lease by default
-    /// too, but plans for data loss unless the policy says `keep`.
+    /// Whether regions size their leases so as to go on serving in a partition (`on_partition: keep`). If
+    /// only one region serves, it keeps its lease by default too. But it sizes the lease for data loss unless
+    /// the policy says `keep`.
     #[must_use]
     pub fn plans_to_keep(&self, policy: u32) -> bool {
         self.limits.policies.policy(policy).is_some_and(|policy| self.keeps_among_regions(policy))
@@ -102,6 +107,8 @@ impl Pool {
         policy.in_partition() == OnPartition::Keep && (policy.on_partition.is_some() || has_default())
     }
 
+    /// The rate and burst of a bucket that all regions together may keep in a partition. `None` if `me` may
+    /// keep nothing.
     fn kept_by_all(
         &self,
         policy: u32,
@@ -118,7 +125,8 @@ impl Pool {
         Some(RateAndBurst { rate: rate.or_zero().percent(percent), burst: burst.or_zero().percent(percent) })
     }
 
-    /// The part of a bucket's pool that all regions together keep, if any.
+    /// The percentage of a bucket's pool that all regions together may keep in a partition. `None` if they
+    /// keep nothing.
     pub(crate) fn kept_percent(&self, policy: &Policy, failovers: Failovers) -> Option<i64> {
         let is_alone = self.cluster.members.serving() == 1;
         Some(match (policy.on_partition, failovers) {

@@ -1,4 +1,5 @@
-//! The leases that a region's store holds, as far as the pool knows.
+//! Lists the leases that a region holds, as far as the pool knows, so that the region can renew or resize
+//! them.
 
 use super::keeping::Failovers;
 use crate::Pool;
@@ -8,24 +9,28 @@ use crate::policies::slot::PolicySlot;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 
-/// A lease of a token bucket, as a walk over the ledgers finds it.
+/// One region's lease of a token bucket or sliding limit, with the reasons why it may need resizing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateLease {
     pub policy: u32,
     /// The Raft time of its region's last request.
     pub requested_at: Micros,
-    /// The window of a sliding limit, unless its policy [plans to keep](Pool::plans_to_keep) it.
+    /// The window length, if this is a sliding limit whose leases are not [sized for
+    /// partitions](Pool::plans_to_keep).
     pub unkept_window: Option<Micros>,
     /// The bucket's leases exceed its pool under the newest policies.
     pub is_oversized: bool,
-    /// The lease's kept part differs from what the policy and the regions' demand call for.
+    /// The part of the lease that would outlast a partition differs from what the policy and the regions'
+    /// demand call for.
     pub has_wrong_kept_part: bool,
-    /// The lease is a sole region's, and differs from its [`TargetStock`](crate::TargetStock).
+    /// The region is the only one that serves, and its lease differs from its
+    /// [`TargetStock`](crate::TargetStock).
     pub has_wrong_stock: bool,
 }
 
 impl Pool {
-    /// The timed leases of the region's earlier epochs that its store still has, each with its policy.
+    /// The leases with a fixed expiry that the region's earlier daemons took and that its store still has.
+    /// Returns each one's bucket and policy id.
     pub fn resumable_leases(&self, me: RegionId) -> impl Iterator<Item = (BucketId, u32)> {
         let (epoch, _) = self.cluster.members.epoch(me);
         let has_earlier = self.cluster.dataset_first_epoch(me).is_some_and(|since| since < epoch);

@@ -1,7 +1,9 @@
-//! Finds what token buckets lack since their shares have moved.
+//! Finds the tokens that token buckets lack after a policy change has *moved* their shares: shifted burst
+//! between the regions and the pool.
 //!
-//! A holder that gains burst gets it empty, since the one that gave it up may just have spent its tokens.
-//! Nobody knows which buckets were unused, so all of them wait for the refill.
+//! A region or pool that gains burst gets it without tokens, since the one that gave it up may just have
+//! spent them. Nobody knows which buckets were unused, so all of them wait for the refill. Until then the
+//! missing tokens are *withheld*.
 
 use super::withheld::{WithheldBy, Withholding};
 use crate::Pool;
@@ -13,7 +15,7 @@ use quorate_quota::lease_times::LEASE_MAX;
 use quorate_quota::policy::{Division, Mode, Policy};
 use std::collections::BTreeMap;
 
-/// A change has usually settled this long after it was proposed.
+/// How long a policy change usually takes from its proposal until it has settled in all regions.
 const SETTLED_WITHIN: Micros = Micros::seconds(20);
 
 /// The pool's or one region's part of an unused bucket, once the change has settled.
@@ -26,7 +28,8 @@ struct HolderPart {
 }
 
 impl Pool {
-    /// The ids of the token buckets with customers whose shares are moving now.
+    /// The ids of the token bucket policies with customers whose burst is being shifted between regions and
+    /// pool right now.
     pub fn customer_policies_with_moving_shares(&self) -> impl Iterator<Item = u32> {
         let is_capped = |id: &u32| self.limits.layouts().get(id).is_some_and(|of| of.is_capped(None));
         self.buckets_of_customers().map(|view| view.id).filter(is_capped)
@@ -37,9 +40,10 @@ impl Pool {
         sized.filter(|view| self.limits.layouts().get(&view.id).is_some())
     }
 
-    /// For each token bucket with customers: its id, the tokens that it lacks at cluster time `now`, and its
-    /// burst. Only buckets that were in use during the change lack those tokens, so nothing is given back.
-    /// `moving_at` has, by id, the last cluster time at which the shares were moving.
+    /// The tokens that recent moves of shares have cost each token bucket policy with customers, at cluster
+    /// time `now`. Returns the policy's id, the missing tokens, and its burst. Only buckets that were in use
+    /// during the change lack those tokens, so nothing is given back. `moving_at` has, by policy id, the last
+    /// cluster time at which the shares were moving.
     #[must_use]
     pub fn customer_tokens_lost_to_moves(
         &self,
@@ -62,8 +66,9 @@ impl Pool {
         self.last_moves(self.buckets_of_customers()).into_iter().filter_map(lack).collect()
     }
 
-    /// What each token bucket withholds at cluster time `now`. A larger burst is not full either, but no
-    /// tenant has had those tokens, so this goes by the audit trail.
+    /// The tokens that each token bucket policy lacks at cluster time `now` because its shares have moved.
+    /// Moves are found in the audit trail. That leaves out a burst that was merely raised: it is not full
+    /// either, but no tenant has lost those tokens.
     pub(super) fn withheld_by_moves(&self, now: Micros) -> Vec<Withholding> {
         let is_plain = |policy: &Policy| policy.is_token_bucket() && !policy.is_sized();
         let lacks_tokens = |view: &PolicyView<'_>| self.parts(view.id).any(|part| part.level < part.cap);
@@ -74,7 +79,8 @@ impl Pool {
             .collect()
     }
 
-    /// The `policies` whose shares have ever moved, with the former version and the cluster time.
+    /// Those of the `policies` whose shares have moved, by the audit trail. Each comes with its definition
+    /// before the last move, and the cluster time of that move.
     fn last_moves<'a>(
         &'a self,
         policies: impl Iterator<Item = PolicyView<'a>>,
@@ -128,6 +134,8 @@ impl Pool {
         })
     }
 
+    /// The level and refill of each region's reserve, and then of the pool, in an unused bucket of the
+    /// policy.
     fn parts(&self, policy: u32) -> impl Iterator<Item = HolderPart> {
         self.limits.policies.slot(policy).into_iter().flat_map(move |slot| {
             let regions = (0..=u16::MAX).map_while(move |region| self.reserve_part(slot, RegionId(region)));
@@ -160,8 +168,9 @@ impl Pool {
     }
 }
 
+/// Whether a change between these two versions of a policy leaves every region and the pool their tokens.
 fn has_same_shares(one: &Policy, other: &Policy) -> bool {
     let reserve = |policy: &Policy| (policy.mode != Mode::Split).then_some(policy.reserve);
-    // What moves in a sole region takes its tokens along.
+    // If only one region serves, burst moves together with its tokens, so nothing is lost.
     reserve(one) == reserve(other) && one.weights == other.weights || one.moves != other.moves
 }

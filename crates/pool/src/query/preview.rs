@@ -1,4 +1,5 @@
-//! Predicts what a change of policies does to running windows, on a copy of the pool without its ledgers.
+//! Predicts what a change of policies would do to running windows, by applying it to a copy of the pool
+//! without the state of individual buckets.
 
 use super::withheld::RunningLimit;
 use crate::Pool;
@@ -19,8 +20,9 @@ impl ChangePreview {
         Self(Pool { cluster: pool.cluster.clone(), limits: pool.limits.clone(), ..Pool::default() })
     }
 
-    /// What `policies` would withhold and which layouts would wait, if they were set at the Unix time `now`
-    /// and every region acknowledged them at once. Empty if the pool would refuse them.
+    /// Predicts the effects of setting `policies` at the Unix time `now`, if every region acknowledged them
+    /// at once. Returns the tokens that would be withheld (presumed spent), and the quotas whose new mode,
+    /// reserve or weights would wait for a later window. Both are empty if the pool would refuse the change.
     #[must_use]
     pub fn effects(self, policies: Vec<Policy>, now: Micros) -> (Vec<Withholding>, Vec<LayoutChange>) {
         let (Self(mut pool), applied) = (self, &mut Applied::default());

@@ -1,4 +1,9 @@
-//! Estimates the tokens that a region would get by waiting for leases.
+//! Estimates a region's *reach*: the tokens that it could get from the pool and the other regions by waiting
+//! for a lease. A request uses that to decide whether to wait or be denied.
+//!
+//! A region's *store* is its Redis, and its *reserve* is what it may spend without a lease. An *allotment* is
+//! a lease of a quota, and *permits* are the slots of a concurrency limit. Tokens are *in transit* while the
+//! pool and the store disagree on who has them.
 
 use super::slots::{SlotView, SlotViewpoint};
 use super::turns::Turn;
@@ -16,10 +21,11 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 
-/// The tokens of a quota or token bucket outside one region's store, as far as the pool knows. Members
-/// send it to their replicas.
+/// The tokens of a quota or token bucket that are outside one region's store, as far as the pool knows. A
+/// region's member (its Raft node) sends this to the region's other daemons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reach {
+    /// The tokens in the pool plus those that other regions can certainly spare, less their debts.
     level: Tokens,
     /// The tokens that other regions can spare.
     spare: Tokens,
@@ -29,7 +35,8 @@ pub struct Reach {
     refill: Rate,
     /// The region's allotment or leased burst, as the pool counts it.
     counted: Tokens,
-    /// For a token bucket: the region's last request that the pool has answered, and the tokens granted.
+    /// For a token bucket: the sequence number of the region's last answered lease request, and the tokens
+    /// granted for it.
     granted: Option<(u64, Tokens)>,
     /// How many refunded tokens a token bucket's pool and the other regions' leases have room for.
     room: Tokens,
@@ -43,7 +50,7 @@ pub struct Reach {
     /// | quota | the part of the window that nobody holds |
     /// | permits | leased to data that a store has lost, or awaiting the end of a change |
     out_of_reach: Tokens,
-    /// For permits: the time until those out of reach are free.
+    /// For permits: the time until those counted in `out_of_reach` become free.
     out_of_reach_for: Micros,
     /// `turn` and `details` are sent separately, since the encoding of the rest is fixed: see
     /// `replicas::messages`.
@@ -53,7 +60,8 @@ pub struct Reach {
     details: ReachDetails,
 }
 
-/// The part of a [`Reach`] that members send to their replicas in a field of its own.
+/// The part of a [`Reach`] that is sent to a region's other daemons in a separate field, because the encoding
+/// of the rest is fixed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReachDetails {
     /// Other regions hold some of a token bucket's rate.
@@ -65,14 +73,17 @@ pub struct ReachDetails {
     pub contested_since: Micros,
     /// What operators' corrections have added to a quota's window.
     pub corrected: Tokens,
-    /// What the window's pool has allotted to data that is lost, whether it was spent or not.
+    /// The tokens of a quota's window that were allotted to stores that then lost their data, whether spent
+    /// or not.
     pub allotted_to_lost: Tokens,
-    /// The permits that regions without liveness may have in use, or may have released.
+    /// The permits leased to regions that have stopped sending heartbeats. They may be in use or already
+    /// released.
     pub stranded: Tokens,
-    /// The largest reserve of another region in debt. The refill of a token bucket fills that first.
+    /// The largest reserve among the other regions that are in debt. A token bucket's refill must fill that
+    /// reserve before anyone else gets tokens.
     pub debtor_reserve: Tokens,
-    /// The reserves of other regions that are not in the level, and that nothing shows to be spent. They are
-    /// sent separately, since the encoding of the rest is fixed.
+    /// The other regions' reserves that [`Reach::level`] leaves out, although nothing shows them to be spent.
+    /// Sent separately, since the encoding of this struct is fixed.
     #[serde(skip)]
     pub unseen_reserves: Tokens,
     /// The part of the pool that no region holds. It is sent separately too.
@@ -87,12 +98,13 @@ pub struct Unleased {
     pub tokens: Tokens,
 }
 
-/// A `Reach` with its age, as a request reads it. On a member it is always fresh.
+/// A `Reach` with its age, as a request reads it. The age is zero on the region's member (its Raft node),
+/// which has the pool at hand.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReachReading {
     pub reach: Reach,
     pub age: Micros,
-    /// The lease loop's last request got no tokens, although other regions may seem to hold some.
+    /// The region's last lease request got no tokens, although other regions may seem to hold some.
     pub was_granted_nothing: bool,
 }
 
@@ -110,8 +122,9 @@ pub struct LastRequest {
 }
 
 impl LastRequest {
-    /// The most tokens that the answer to this request may bring: those that it returned, and those that the
-    /// present record has granted and the region has not read.
+    /// The most tokens that the answer to this lease request may bring. Those are the tokens that the request
+    /// returned, plus what the region has not read of the tokens `granted` for the request numbered
+    /// `answered`.
     fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
         let (seq, read) = self.read;
         match seq.cmp(&answered) {
@@ -156,7 +169,8 @@ impl Pool {
         Some(Reach { is_reset: self.reset(&bucket).is_some_and(is_due), ..reach })
     }
 
-    /// The part of a quota's window that nobody holds now.
+    /// The tokens of a quota's window that neither the pool nor any region holds, because they are presumed
+    /// spent after a data loss or a change.
     #[must_use]
     pub fn withheld_of(&self, policy: u32, bucket: BucketId) -> Tokens {
         let found = self.ledger_at(policy, bucket, self.cluster.raft_time);
@@ -164,7 +178,7 @@ impl Pool {
     }
 }
 
-/// One bucket at one moment, as the region `me` sees it.
+/// One bucket's capacity and ledger at one moment, as the region `me` sees them.
 pub(super) struct Viewpoint<'a> {
     pub(super) pool: &'a Pool,
     pub(super) capacity: PoolCapacity<'a>,
@@ -182,7 +196,8 @@ impl Viewpoint<'_> {
     /// The reach of a token bucket, or of permits.
     fn of_leases(&self) -> Reach {
         let Self { pool, capacity, ledger, .. } = self;
-        // A lost lease of permits stays on record until they have expired. Nobody can use or return it.
+        // A lost lease of permits stays on record until its permits have expired. Nobody can use or return
+        // it.
         let is_usable = |record: &&LeaseRecord| !(capacity.permits && is_of_lost_data(pool, record));
         let heard = || self.others().filter(is_usable).filter(|record| !pool.cluster.is_silent(record));
         let spare_of = |record: &LeaseRecord| {
@@ -204,8 +219,9 @@ impl Viewpoint<'_> {
         let on_its_way =
             |own: &LeaseRecord| if is_of_lost_data(pool, own) { Tokens::ZERO } else { own.granted };
         let (_, free_burst) = ledger.free(capacity);
-        // The pool takes the lease of a region that is away for free, empty burst. A region that is cut off
-        // may find itself away in its own copy, while its store shows what is really spent of that lease.
+        // The pool treats an unreachable region's lease as free burst without tokens. A region that is cut
+        // off may appear unreachable in its own copy of the pool. Leave its lease out, since its store shows
+        // what is really spent of it.
         let overlooked = own.map(|own| own.liability().1 - ledger.liability(capacity, own).1);
         let mut room = (free_burst - overlooked.unwrap_or_default() - ledger.level.tokens).or_zero();
         if refunds::reaches_leases(pool.cluster.feature_level()) {
@@ -217,7 +233,8 @@ impl Viewpoint<'_> {
         } else {
             (ledger.records.iter().map(|record| self.stranded_by(record)).sum(), Micros::ZERO)
         };
-        // No region is live unless some policy needs that.
+        // Regions renew their liveness only if some policy needs it, so check that this region is live
+        // itself.
         let is_live = |region| pool.cluster.liveness.incarnation(region).is_some();
         let is_out_of_touch =
             |record: &&LeaseRecord| capacity.permits && is_live(self.me) && !is_live(record.region);
@@ -252,14 +269,16 @@ impl Viewpoint<'_> {
         }
     }
 
-    /// The reserves of the other regions that have no record, or one that shows a full reserve.
+    /// The sum of the other regions' reserves that seem untouched: the region has no lease record, or
+    /// `is_full` accepts its record.
     fn reserves_of(&self, is_full: impl Fn(&LeaseRecord) -> bool) -> Tokens {
         let others = self.pool.cluster.holders().filter(|member| member.id != self.me);
         let unspent = others.filter(|member| self.ledger.record(member.id).is_none_or(&is_full));
         unspent.map(|member| self.capacity.share_of(member.id).burst).sum()
     }
 
-    /// The most that a token bucket lacks because the record's region is silent or away, or has lost a lease.
+    /// The most tokens that a token bucket lacks because the record's region is unreachable or has lost a
+    /// lease.
     fn stranded_by(&self, record: &LeaseRecord) -> Tokens {
         let Self { pool, capacity, ledger, me, .. } = self;
         let orphaned = record.extra.orphan().map_or(Tokens::ZERO, |orphan| orphan.burst);
@@ -274,14 +293,15 @@ impl Viewpoint<'_> {
         }
     }
 
-    /// The most that a token bucket's record counts as spent by the callers that it was asked for.
+    /// The most tokens of this lease that count as spent only because callers were waiting for them.
     fn presumed_spent(&self, record: &LeaseRecord) -> Tokens {
         let empty = record.burst - views::spare(&self.ledger, record);
         let is_awaited = record.state.shortage == Shortage::Waits && !record.has_debt();
         if is_awaited { empty.min(record.granted + record.largest_cost) } else { Tokens::ZERO }
     }
 
-    /// Sums the tokens that the other regions' recent lease requests have left in `doubt`, as contested.
+    /// Details with only the `contested` fields set: the sum of `doubt` over the other regions that have just
+    /// requested a lease, and the time since the latest of those requests.
     fn contested_details(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> ReachDetails {
         let recent =
             || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
@@ -316,7 +336,8 @@ impl Viewpoint<'_> {
             }
         }
         let counted = pool.allotment(*bucket, *me, pool.epoch(*me).0).unwrap_or_default();
-        // A ledger that is not open holds the region's standing allotment too.
+        // Add the region's standing allotment back, since the level of a ledger that is not open yet includes
+        // it too.
         let unasked =
             ledger.record(*me).filter(|own| own.is_only_standing()).map_or(Tokens::ZERO, |own| own.burst);
         Reach {
@@ -335,8 +356,8 @@ impl Viewpoint<'_> {
         }
     }
 
-    /// The reserves of the regions whose new dataset has yet to report what it lacks, and that have a record.
-    /// They count as neither lost nor unspent.
+    /// The reserves of regions that have a lease record, but have yet to report which windows their store's
+    /// new data lacks. These reserves count as neither lost nor unspent.
     fn reserves_in_doubt(&self) -> Tokens {
         let Self { pool, ledger, .. } = self;
         let is_in_doubt = |region| pool.cluster.gaps(region).is_none() && ledger.record(region).is_some();
@@ -364,7 +385,7 @@ impl Viewpoint<'_> {
             Some(_) if planted(Bug::ReservesNotShown) => most - reserve,
             Some(used) => {
                 let unused = untouched + record.map_or(Tokens::ZERO, |record| record.burst) - used;
-                // A shadow's usage also has what did not fit.
+                // A shadow policy's usage also counts the requests that it would have denied.
                 if is_shadow { unused.max(most - reserve) } else { unused }
             }
             None => most - reserve,
@@ -392,29 +413,31 @@ impl Reach {
         self.elsewhere
     }
 
-    /// [`Self::level`] without the tokens that the region [leaves](Self::claiming) to others.
+    /// [`Self::level`], without the other regions' spare tokens if this region has decided [not to ask for
+    /// them](Self::claiming).
     #[must_use]
     pub fn balance(self) -> Tokens {
         self.level.min(self.elsewhere)
     }
 
-    /// The balance outside a quota's store whose allotment is `allotted`. It allows for an allotment that is
-    /// on its way there, or that the pool still counts as its own: a standing one, or one that is newer than
-    /// a replica's reading.
+    /// The tokens of a quota that are outside the region's store, if that store has been `allotted` this
+    /// much. Includes tokens that the pool counts for the region and the store has yet to add, such as a
+    /// standing allotment. Also allows for an allotment that is newer than this reach.
     #[must_use]
     pub fn balance_beside(self, allotted: Tokens) -> Tokens {
         self.with_lease() - allotted
     }
 
-    /// The balance with the region's allotment or leased burst. The sum stays the same while full burst moves
-    /// between the pool and the store, so it is valid beside a store's answer of any age.
+    /// [`Self::balance`] plus the region's allotment or leased burst. This sum stays the same while full
+    /// burst moves between the pool and the region's store. So it can be combined with a store's answer of
+    /// any age.
     #[must_use]
     pub fn with_lease(self) -> Tokens {
         self.balance() + self.counted
     }
 
-    /// The empty burst in the answer to the region's `last` request, if a store that has `leased` this much
-    /// capacity has yet to install that.
+    /// The burst without tokens that the pool has granted for the region's `last` lease request, and that its
+    /// store has yet to install. `leased` is the capacity that the store has now.
     #[must_use]
     pub fn empty_on_its_way(self, leased: Tokens, last: LastRequest) -> Tokens {
         let answer = self.granted.filter(|(answered, _)| (*answered, leased) == (last.seq, last.leased));
@@ -433,8 +456,9 @@ impl Reach {
         self.room
     }
 
-    /// How many refunded tokens a token bucket has room for, outside a store that has `leased` this much
-    /// capacity. Burst that is on its way counts unless the region's `last` request shows that it has tokens.
+    /// How many refunded tokens a token bucket has room for outside the region's store, whose lease is
+    /// `leased`. Burst in transit counts as room, unless the region's `last` lease request shows that it
+    /// holds tokens.
     #[must_use]
     pub fn room(self, leased: Tokens, last: LastRequest) -> Tokens {
         self.room + (self.counted - leased - self.moving(leased, last)).or_zero()
@@ -463,13 +487,13 @@ impl Reach {
         self.out_of_reach
     }
 
-    /// For permits: the time until those out of reach are free.
+    /// For permits: the time until those in [`Self::out_of_reach`] become free.
     #[must_use]
     pub fn out_of_reach_for(self) -> Micros {
         self.out_of_reach_for
     }
 
-    /// The region's turn with a token bucket.
+    /// The region's turn, if regions take turns at this token bucket because it is too small to divide.
     #[must_use]
     pub fn turn(self) -> Option<Turn> {
         self.turn
@@ -480,8 +504,8 @@ impl Reach {
         Self { turn, details, ..self }
     }
 
-    /// Removes other regions' spare tokens, and the refill, from this reach if fewer than `least` are spare.
-    /// The region claims none then.
+    /// This reach for a region that asks others for tokens only if they can spare at `least` this many. If
+    /// they cannot, their spare tokens and the refill are left out.
     #[must_use]
     pub fn claiming(self, least: Tokens) -> Self {
         if self.spare >= least {
@@ -490,14 +514,15 @@ impl Reach {
         Self { elsewhere: self.elsewhere - self.spare, refill: Rate::ZERO, ..self }
     }
 
-    /// Whether other regions hold some of the rate, and the region [claims](Self::claiming) none of it.
+    /// Whether other regions lease some of the bucket's rate, and this region has decided [not to
+    /// ask](Self::claiming) for any of it.
     #[must_use]
     pub fn is_left_to_others(self) -> bool {
         self.details.is_leased_elsewhere && !self.refill.is_positive()
     }
 
-    /// This reach with the tokens that the region's `last` request is returning, for a replica, which does
-    /// not know that request.
+    /// This reach, including the tokens that the region's `last` lease request is returning to the pool. It
+    /// is for the region's other daemons, which do not know that request.
     #[must_use]
     pub fn returning(self, last: LastRequest) -> Self {
         match self.granted {
@@ -514,9 +539,9 @@ impl Reach {
         Self { elsewhere: self.elsewhere + self.refill.during(time), ..self }
     }
 
-    /// The tokens outside a store that has `leased` this much capacity. Any further capacity that the pool
-    /// counts for the region is in transit, to the store or back. A token bucket's burst may travel back
-    /// empty, so its tokens follow from the region's `last` request.
+    /// The tokens outside the region's store, whose lease is `leased`. If the pool counts more than that for
+    /// the region, the rest is in transit to the store or back. A token bucket's burst may travel back empty,
+    /// so the tokens in it are worked out from the region's `last` lease request.
     #[must_use]
     pub fn beyond(self, leased: Tokens, last: LastRequest) -> Tokens {
         let moving = self.counted - leased;
@@ -538,7 +563,8 @@ impl Reach {
     }
 }
 
-/// The part of a quota's window that nobody holds.
+/// The tokens of a quota's window that neither the pool nor any region holds, because they are presumed
+/// spent.
 fn withheld(pool: &Pool, capacity: &PoolCapacity<'_>, ledger: &Ledger, bucket: BucketId) -> Tokens {
     let (id, booked) = (capacity.slot.id, pool.limits.books.added(bucket));
     let is_pending = pool.limits.books.pending(id, bucket).is_some();
@@ -565,7 +591,7 @@ fn is_of_lost_data(pool: &Pool, record: &LeaseRecord) -> bool {
     pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since)
 }
 
-/// The permits that are leased to lost data, and the time until they are free.
+/// The permits that were leased to stores that have since lost their data, and the time until all are free.
 fn lost_permits(pool: &Pool, ledger: &Ledger) -> (Tokens, Micros) {
     let lost = ledger.records.iter().flat_map(|record| {
         let is_lost = is_of_lost_data(pool, record);

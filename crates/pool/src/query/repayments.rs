@@ -1,4 +1,5 @@
-//! What quotas owe the credit that has paid in their place.
+//! Works out what quotas should repay to prepaid credit. Credit pays for a request when its quota cannot pay
+//! at once, which is an *advance*. If the quota proves to have had room, the cost moves back to it.
 
 use crate::Pool;
 use crate::advances::{Advance, Repayment, WindowFill};
@@ -44,7 +45,7 @@ impl Pool {
         // Other regions may have yet to report an ended window, so it is not known to have room.
         let fill = |quota| if has_ended(quota) { WindowFill::default() } else { self.window_fill(quota) };
         let fills = Vec::from_iter(quotas.iter().map(fill));
-        // Credit keeps what it holds for open estimates, so that its row shows them.
+        // Leave with the credit what it has paid for open estimates, so that its usage row still shows them.
         let (owed, held) = (advance.owed(), self.usage.held(credit.bucket));
         let settled = if owed > 0 && held > 0 { owed.saturating_sub(held).max(0) } else { i64::MAX };
         let wanted = advance.due(&fills, settled).sum();
@@ -76,7 +77,8 @@ impl Pool {
         self.known_window_fill(quota).unwrap_or_default()
     }
 
-    /// How full a quota's window is, if that is known. An ended window has no ledger, so only usage tells.
+    /// The limit and spending of a quota's window, if known. For an ended window that requires counted usage,
+    /// since its ledger is gone.
     pub(crate) fn known_window_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<WindowFill> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
@@ -129,7 +131,8 @@ impl Pool {
             && self.limits.given_back.has_counted(id, start)
     }
 
-    /// What the regions have of a window by their records, with the reserves of those that have none.
+    /// The unspent tokens of a window that all regions hold, by their lease records. A region without a
+    /// record counts with its whole reserve.
     fn in_regions(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let start = capacity.start.unwrap_or_default();
         let reserve = |region| match self.cluster.has_reserve(region, start) {
@@ -145,7 +148,8 @@ impl Pool {
         self.advances.after(after)
     }
 
-    /// A bucket whose tokens the advance with this `id` waits for, if the region seems to hold some.
+    /// A bucket whose tokens the region `me` should return, so that the advance with this `id` can be repaid.
+    /// `None` if it seems to hold no such tokens.
     #[must_use]
     pub fn must_return_for_credit(&self, id: BucketId, me: RegionId) -> Option<BucketInWindow> {
         let mut awaited = self.due_to_credit(self.advances.get(id)?)?.awaits.into_iter();
@@ -165,7 +169,7 @@ impl Pool {
         })
     }
 
-    /// Whether the pool has yet to record that the dataset `source` has counted this `total` of an advance.
+    /// Whether the pool has yet to record this `total` of an advance, as counted by the store data `source`.
     #[must_use]
     pub fn lacks_advance(&self, source: UsageSource, label: &AdvanceLabel, total: i64) -> bool {
         self.advances.total(label, source) != total && label.window().end > self.usage.final_until()

@@ -1,4 +1,6 @@
-//! Reads which layouts the quotas' windows have.
+//! Reads which *layout* each window of a quota has: the mode, reserve and weights by which it is divided
+//! among regions. A changed layout begins only with a later window. A quota's *schedule* lists its layouts by
+//! time.
 
 use crate::Pool;
 use crate::limits::Limits;
@@ -20,7 +22,7 @@ pub struct LayoutChange {
 }
 
 impl Pool {
-    /// The layouts that have yet to begin at cluster time `now`.
+    /// The quotas whose changed layout has yet to take effect at cluster time `now`.
     #[must_use]
     pub fn layout_changes(&self, now: Micros) -> Vec<LayoutChange> {
         let changes = self.limits.policies.iter().filter_map(|(id, policy, _)| {
@@ -47,7 +49,8 @@ impl Limits {
         self.schedules.of(self.policies.slot(policy)?)
     }
 
-    /// The schedules that a region needs, by policy id: those of buckets that may differ from their policy.
+    /// The schedules that a region needs, by policy id: those of quotas that have per-customer limits or a
+    /// changed layout.
     pub fn schedules(&self) -> impl Iterator<Item = (u32, &Schedule)> {
         self.policies.iter().filter_map(|(id, policy, _)| {
             let schedule = self.schedule(id)?;
@@ -77,7 +80,8 @@ impl Limits {
 
     /// Whether regions may have standing allotments in some of the policy's windows.
     pub(crate) fn may_have_standing(&self, slot: &PolicySlot) -> bool {
-        // Earlier releases, which have no schedules, give a sized policy none.
+        // Earlier releases have no schedules, and give no standing allotments to a policy with per-customer
+        // limits.
         let is_supported = !slot.is_sized() || self.schedules.of(slot).is_some();
         slot.policy().is_some_and(|policy| policy.has_short_windows())
             && is_supported

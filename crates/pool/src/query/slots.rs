@@ -1,4 +1,9 @@
-//! What a region sees of a sliding limit's bucket in its local pool. All of it is advisory.
+//! What a region sees of a sliding-window limit in its own copy of the pool. It uses this to size its lease
+//! and to tell denied callers when to retry. The limit does not depend on any of it.
+//!
+//! Each admitted token occupies one *slot* for the length of the window. A *forecast* says when occupied
+//! slots become free. A *claim* is a region's unmet request for slots, and a *starved* region keeps denying
+//! requests for lack of them.
 
 use super::debts::UncoveredDebt;
 use crate::Pool;
@@ -18,28 +23,30 @@ const TAKEN_WITHIN: Micros = Micros::millis(500);
 /// the pool.
 const SEEN_WITHIN: Micros = Micros::millis(250);
 
-/// In windows this brief, a region that yields to another may itself be next when the slots free.
+/// In longer windows, a region that owes slots to a starved one expects to wait for them a little longer. In
+/// windows up to this long, it may itself be next when they become free.
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(5);
 
 /// A sliding limit's bucket as one region sees it when planning its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotView {
     pub window: Micros,
-    /// The size of the pool.
+    /// The number of slots in the bucket's pool, leased or not.
     pub whole: Tokens,
-    /// The region's lease, as far as its store can still use it.
+    /// The slots that the region leases and that its store can still use.
     pub leased: Tokens,
     /// The slots that the pool still counts for the region's lease although it has ended.
     pub ended: Tokens,
-    /// What a lease request would add to the lease at once. Negative if regions have occupied more than the
-    /// limit.
+    /// The slots that a lease request would add to the lease at once. Negative if regions have occupied more
+    /// than the limit.
     pub room: Tokens,
-    /// The leases of all other regions, and the largest of them.
+    /// The slots leased by all other regions together.
     pub leased_elsewhere: Tokens,
+    /// The largest lease of any other region.
     pub largest_elsewhere: Tokens,
     /// The slots that other regions could return, as (certainly free, possibly free).
     pub spare_elsewhere: (Tokens, Tokens),
-    /// The slots that other regions think this one can spare, the certain and the possible together.
+    /// The slots that other regions think this one can spare, whether certainly or only possibly free.
     pub spare_on_record: Tokens,
     /// This region's free slots by its last report, including its reserve's.
     pub level_on_record: Tokens,
@@ -50,17 +57,20 @@ pub struct SlotView {
     /// The slots that other regions have recently requested and not been granted, or have occupied above the
     /// limit.
     pub lacked_elsewhere: Tokens,
-    /// The lease that would be fair to starved regions, if one of them has just claimed slots.
+    /// The smaller lease that this region should keep so as to be fair to a starved region. `None` unless
+    /// such a region has just asked for slots.
     pub fair_lease: Option<Tokens>,
-    /// Slots are due to a starved region, whether or not it has just claimed them.
+    /// This region should give up slots to a starved region, whether or not that has just asked for them.
     pub owes: bool,
     /// The region was starved, and has just been sent slots. Its caller may have yet to retry.
     pub has_turn: bool,
+    /// The pool has another lease record for this bucket: of another region, or of data that this region has
+    /// lost.
     pub is_shared: bool,
 }
 
 impl SlotView {
-    /// Whether other regions wait for this one's lease request.
+    /// Whether other regions wait for this one to give up slots, which it does with a lease request.
     #[must_use]
     pub fn is_claimed(&self) -> bool {
         self.lacked_elsewhere.is_positive() && self.spare_on_record.is_positive() || self.fair_lease.is_some()
@@ -68,19 +78,20 @@ impl SlotView {
 }
 
 /// When slots will become available, from which a region tells a denied caller when to retry. Times count
-/// from when this was read. Members send it to replicas.
+/// from when this was read. A region's member (its Raft node) sends this to the region's other daemons.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotProspect {
     /// The largest lease that the region could get.
     pub leasable: Tokens,
     /// When `leasable` grows, and by how much.
     pub gains: Forecast,
-    /// The occupied slots, by each region's last report.
+    /// When this region's occupied slots become free, by its last report.
     pub here: Forecast,
+    /// When the other regions' occupied slots become free, by their last reports.
     pub elsewhere: Forecast,
-    /// Slots that may be free, but are leased to regions that are not live.
+    /// Slots that may be free, but are leased to regions that have stopped sending heartbeats.
     pub stranded: Tokens,
-    /// Slots that may be free, but are leased to datasets that stores have lost.
+    /// Slots that may be free, but were leased to stores that have since lost their data.
     pub lost: Tokens,
 }
 
@@ -115,7 +126,7 @@ impl Pool {
     }
 }
 
-/// One bucket at one moment, as the region `me` sees it.
+/// One bucket of a sliding limit at one moment, as the region `me` sees it.
 pub(super) struct SlotViewpoint<'a> {
     pool: &'a Pool,
     capacity: &'a PoolCapacity<'a>,
@@ -134,17 +145,17 @@ impl<'a> SlotViewpoint<'a> {
         Some(Self { pool, capacity, ledger, me, window: capacity.slides_over? })
     }
 
-    /// The region's record, unless that is of lost data.
+    /// This region's lease record, unless its store has since lost the data that held the lease.
     fn own(&self) -> Option<&'a LeaseRecord> {
         self.ledger.record(self.me).filter(|record| !self.is_lost(record))
     }
 
-    /// The other regions' records, and this region's if it is of a lost dataset.
+    /// The other regions' lease records, plus this region's if its store has lost that lease.
     fn others(&self) -> impl Iterator<Item = &'a LeaseRecord> {
         self.ledger.records.iter().filter(|record| record.region != self.me || self.is_lost(record))
     }
 
-    /// The records of `others` whose leases the pool counts.
+    /// Like `others`, but without unreachable regions whose leases the rest may use.
     fn holders(&self) -> impl Iterator<Item = &'a LeaseRecord> {
         self.others().filter(|record| self.ledger.counts(self.capacity, record))
     }
@@ -153,18 +164,19 @@ impl<'a> SlotViewpoint<'a> {
         self.pool.cluster.datasets.first_epoch(record.region).is_some_and(|since| record.epoch < since)
     }
 
+    /// Whether the record's region can still return slots when another region asks for them.
     fn answers_claims(&self, record: &LeaseRecord) -> bool {
         !self.is_lost(record)
             && self.ledger.counts(self.capacity, record)
             && self.pool.cluster.liveness.incarnation(record.region).is_some()
     }
 
-    /// See [`SlotView::owes`].
+    /// Whether this region should give up slots to a starved region.
     fn owes(&self) -> bool {
         self.others().any(|other| owed(self.own(), other).is_positive())
     }
 
-    /// See [`SlotView::spare_elsewhere`].
+    /// The slots that the record's region could return, as (certainly free, possibly free).
     fn spare(&self, record: &LeaseRecord) -> (Tokens, Tokens) {
         let Some(slots) = record.extra.slots().filter(|_| self.answers_claims(record)) else {
             return Default::default();
@@ -221,7 +233,8 @@ impl<'a> SlotViewpoint<'a> {
         }
     }
 
-    /// The record's forecast from now on, with what waiting requests have just taken.
+    /// When the record's occupied slots become free, counted from now. Includes the slots that waiting
+    /// requests have probably just taken.
     fn occupied(&self, record: &LeaseRecord) -> Forecast {
         let steps = record.extra.slots().into_iter().flat_map(|slots| slots.forecast.steps());
         let taken_at = self.ledger.at.min(record.requested_at + TAKEN_WITHIN);
@@ -270,7 +283,8 @@ impl<'a> SlotViewpoint<'a> {
         }
     }
 
-    /// What other regions have occupied beyond their overdraft, of the slots that this one holds.
+    /// The slots of this region's lease that it must not use, because other regions have occupied more than
+    /// their leases and overdrafts allow.
     pub(super) fn uncovered_debt(&self) -> Option<UncoveredDebt> {
         let beyond_overdraft =
             |r: &LeaseRecord| (r.occupied() - self.capacity.share_of(r.region).overdraft).or_zero();

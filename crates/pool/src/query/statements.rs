@@ -1,12 +1,14 @@
-//! Reconciles what a bucket has left with its usage. For a pooled quota or credit with `usage`:
+//! Compares what a bucket has left with its counted usage. This comparison is the bucket's *books*, and a
+//! *statement* is its result. For a pooled quota or credit with `usage`:
 //!
 //! ```text
 //! limit + corrected − used = remaining + difference
 //! ```
 //!
-//! A store counts usage in the script that charges the bucket. So what the present datasets have used is on
-//! both sides, and the pool can tell the difference without asking them, even of a busy bucket. If a store's
-//! two numbers have parted all the same, its region states that *drift*.
+//! A region's store (its Redis) counts usage in the same script that charges the bucket. So what a store's
+//! present data has used appears on both sides of the equation. The pool can therefore tell the difference
+//! without asking the stores, even for a busy bucket. If a store's bucket and usage count disagree all the
+//! same, its region reports that as *drift*. A *gap* is a period for which usage may have been lost.
 
 use super::withheld::{WithheldBy, Withholding};
 use crate::Pool;
@@ -24,12 +26,12 @@ use quorate_quota::policy::Policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Lost data may be in use until this long after its successor has begun, since clocks differ.
+/// How long a store's lost data may still be in use after its new data has begun, since clocks differ.
 pub(super) const CLOCK_SLACK: Micros = Micros::seconds(3);
-/// The most buckets in doubt that one list of what is withheld looks at.
+/// The most buckets with possibly lost usage that are examined for one policy when listing withheld tokens.
 const DOUBTED_MAX: usize = 2_048;
 
-/// One bucket's books in its running window, in whole tokens.
+/// One bucket's limit, usage and missing tokens in its running window, in whole tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Statement {
     /// See [`PolicyView::id`](crate::PolicyView::id).
@@ -42,10 +44,10 @@ pub struct Statement {
     pub corrected: Tokens,
     /// The tokens that the tenant is missing according to the books. Negative if it has too many.
     pub difference: Tokens,
-    /// No gap can have left the usage too low, so it is exact.
+    /// The usage is exact: no loss of usage counts can have left it too low.
     pub is_complete: bool,
-    /// The difference is certain enough to settle without an operator. Usage that a gap has left too low only
-    /// makes a negative difference larger.
+    /// The difference is certain enough to settle without an operator. A negative difference is certain even
+    /// if usage was lost, since that usage would only make it more negative.
     pub is_proven: bool,
 }
 
@@ -55,27 +57,29 @@ impl Statement {
     }
 }
 
-/// Looks up the [`Statement`] for a row of usage.
+/// Looks up the [`Statement`] for a row of the usage table.
 pub struct Statements<'a> {
     pool: &'a Pool,
     ids: BTreeMap<&'a str, u32>,
 }
 
 impl Statements<'_> {
-    /// The statement of a row of usage. `None` if its window is over, or its policy keeps no books.
+    /// The statement for a row of the usage table. `None` if its window is over, or its policy cannot be
+    /// reconciled with usage.
     #[must_use]
     pub fn of(&self, row: &UsageRow<'_>) -> Option<Statement> {
         self.pool.statement_of(*self.ids.get(&*row.period.policy)?, row)
     }
 
-    /// The ids of the policies that keep books.
+    /// The ids of the policies whose buckets can be reconciled with their usage.
     pub fn policies(&self) -> impl Iterator<Item = u32> {
         self.ids.values().copied()
     }
 }
 
-/// Whether a policy's buckets can be reconciled with its usage. Not for a shadow, whose usage includes what
-/// did not fit, nor for a quota in millionths, which was charged before it kept usage.
+/// Whether a policy's buckets can be reconciled with its usage. A shadow policy's cannot, since its usage
+/// includes requests that it would have denied. Nor can those of a quota that counts in millionths, since it
+/// was charged before it kept usage.
 fn keeps_books(policy: &Policy) -> bool {
     policy.keeps_usage.is_some()
         && policy.period().is_some()
@@ -90,8 +94,8 @@ impl Pool {
         Statements { pool: self, ids: kept.map(|(id, policy, _)| (&*policy.name, id)).collect() }
     }
 
-    /// A bucket's statement. `None` unless it has a row in a running window with a pool, and usage was
-    /// counted for that whole window.
+    /// A bucket's statement. `None` unless the bucket has a usage row in a running, pooled window, and usage
+    /// was counted for that whole window.
     #[must_use]
     pub fn statement(&self, policy: u32, bucket: BucketId) -> Option<Statement> {
         let row = self.usage.row(bucket)?;
@@ -123,14 +127,15 @@ impl Pool {
         })
     }
 
-    /// Whether a policy's `window` is running, and no set-back of cluster time concerns it.
+    /// Whether a policy's `window` is running, and was not affected by an operator setting cluster time back.
     pub(crate) fn runs_without_set_back(&self, id: u32, window: Window) -> bool {
         let is_prepaid = self.limits.policies.policy(id).is_some_and(|policy| policy.is_prepaid());
         self.cluster.now().is_some_and(|now| now < window.end)
             && (is_prepaid || self.set_backs.concerning(window).next().is_none())
     }
 
-    /// [`Statement::difference`], even of a bucket without a row, and whether its ledger is frozen.
+    /// The tokens that a bucket is missing ([`Statement::difference`]), and whether its ledger is frozen.
+    /// Works for a bucket without a usage row too.
     pub(crate) fn difference(&self, id: u32, bucket: BucketId, window: Window) -> Option<(Tokens, bool)> {
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
         let (capacity, ledger) =
@@ -144,7 +149,8 @@ impl Pool {
         Some((limit - used_in_lost - self.held(&capacity, &ledger, bucket), ledger.frozen))
     }
 
-    /// What a bucket lacks in its running `window`, even one without a row. `None` if it has no books.
+    /// The tokens that a bucket is missing in its running `window`, even if it has no usage row. `None` if it
+    /// cannot be reconciled with usage.
     #[must_use]
     pub fn lacking(&self, policy: u32, bucket: BucketId, window: Window) -> Option<Tokens> {
         let difference = match self.usage.row(bucket) {
@@ -168,7 +174,7 @@ impl Pool {
             - drifts.sum()
     }
 
-    /// The reserves that stores can use in the window of this `capacity`.
+    /// The sum of the regions' reserves that their stores can use in the window of this `capacity`.
     pub(super) fn intact_reserves(&self, capacity: &PoolCapacity<'_>) -> Tokens {
         let start = capacity.start.unwrap_or_default();
         let is_late = |region| self.limits.late_regions.until(capacity.slot.id, region) > Some(start);
@@ -177,15 +183,17 @@ impl Pool {
         intact.map(|member| self.limits.reserve(capacity, member.id).burst).sum()
     }
 
-    /// The drift that the region has stated for its present data.
+    /// The tokens by which the region's bucket and its usage count disagree, as it has reported for its
+    /// store's present data.
     #[must_use]
     pub fn stated_drift(&self, bucket: BucketId, region: RegionId) -> Tokens {
         let dataset_id = self.cluster.live_dataset_id(region);
         dataset_id.map_or(Tokens::ZERO, |dataset_id| self.limits.books.drift(bucket, (region, dataset_id)))
     }
 
-    /// Whether the rows that a gap marks may lack usage, and no operator has given back since. False for a
-    /// policy that gives back automatically, which accepts that a token may be spent twice.
+    /// Whether this gap leaves the policy's usage in doubt. False once an operator has given tokens back
+    /// since the gap. Also false for a policy that gives back automatically, which accepts that a token may
+    /// be spent twice.
     pub(crate) fn leaves_doubt(&self, id: u32, gap: &Gap) -> bool {
         let is_accepted =
             gap.end().zip(self.limits.books.gaps_accepted_at(id)).is_some_and(|(end, at)| end <= at);
@@ -195,8 +203,8 @@ impl Pool {
             && !planted(Bug::DoubtGivenBack)
     }
 
-    /// Whether usage tells what each bucket of the policy has spent since `start`, but for a few that gaps
-    /// name.
+    /// Whether counted usage tells what each bucket of the policy has spent since `start`. Gaps that list the
+    /// few buckets that they affect are allowed.
     pub(super) fn is_counted_since(&self, id: u32, start: Micros) -> bool {
         let marks_all = |gap: &&Gap| gap.buckets.is_none() && gap.end().is_none_or(|end| start <= end);
         self.cluster.feature_level() >= KEEPS_BOOKS
@@ -206,8 +214,8 @@ impl Pool {
             && !self.gaps.all().filter(marks_all).any(|gap| self.leaves_doubt(id, gap))
     }
 
-    /// Whether nothing is under way, such as a change, a walk or a recount, that could still alter the
-    /// policy's differences.
+    /// Whether the policy's statements are stable: no policy change, pass over all buckets or recount of
+    /// usage is under way that could still alter them.
     pub(crate) fn is_quiescent(&self, id: u32, now: Micros) -> bool {
         let has_reported_gaps = |region| match self.cluster.gaps(region) {
             Some(gaps) => gaps.store.is_none_or(|until| until < now - CLOCK_SLACK),
@@ -223,8 +231,8 @@ impl Pool {
                 .all(|member| has_reported_gaps(member.id) && !self.awaits_recount(member.id))
     }
 
-    /// Whether the differences of the policy's complete rows may be given back without an operator. What a
-    /// restore withholds stays the operator's choice.
+    /// Whether the policy's buckets may get their missing tokens back without an operator, where their usage
+    /// is complete. Tokens withheld after a restore from backup always need an operator.
     #[must_use]
     pub fn may_reconcile(&self, id: u32) -> bool {
         let may_end =

@@ -1,4 +1,5 @@
-//! A region's view of the [turns] in which regions use a small token bucket.
+//! A region's view of the [turns] at a token bucket that is too small to divide. A *turn* is a span of time
+//! in which one region gets nearly all of the bucket's refill.
 
 use crate::Pool;
 use crate::allocate::turns;
@@ -9,16 +10,16 @@ use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 
-/// A region's turn. Its times count from now.
+/// The span in which one region has the use of a small token bucket. Its times count from now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
     /// The time until the turn begins, or zero once it has begun.
     pub begins: Micros,
     /// The time until the turn ends. Negative once it has ended.
     pub ends: Micros,
-    /// When the turn that the region books next will begin.
+    /// The time until a further turn would begin, if the region booked one now.
     pub next_begins: Micros,
-    /// The region's refill during a turn.
+    /// The rate at which the region's bucket refills during its turn.
     pub rate: Rate,
 }
 
@@ -26,9 +27,9 @@ pub struct Turn {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TurnsView {
     pub own: Option<Turn>,
-    /// See [`Turn::rate`].
+    /// The rate at which the region's bucket would refill during its turn.
     pub rate: Rate,
-    /// The largest request among the other regions that have booked a turn.
+    /// The cost of the largest request among the other regions that have booked a turn. `None` if none has.
     pub booked_elsewhere: Option<Tokens>,
     /// The pool's burst, divided equally among the regions that use it.
     pub equal_burst: Tokens,
@@ -37,8 +38,8 @@ pub struct TurnsView {
 }
 
 impl Turn {
-    /// A lease reaches the next region this long after its turn has begun, if its own lease requests take
-    /// `latency`. Those of the region before it may take longer.
+    /// How long after its turn begins a region gets its lease, if its own lease requests take `latency`.
+    /// Includes a margin, since the previous region's requests may take longer.
     #[must_use]
     pub fn handover(latency: Micros) -> Micros {
         latency + Micros::millis(100)
@@ -67,7 +68,8 @@ impl Turn {
 }
 
 impl Pool {
-    /// The turns as a region with requests of this `cost` sees them. `None` until all members know turns.
+    /// The bucket's turns as the region `me` sees them, if its requests have this `cost`. `None` if the
+    /// policy has no such bucket.
     #[must_use]
     pub fn turns(
         &self,
@@ -89,7 +91,8 @@ impl Pool {
     }
 }
 
-/// The pool's rate and the region's own, less what the regions without a turn may keep.
+/// The region's refill rate during its turn: the pool's rate plus its reserve's, less what the regions
+/// without a turn may keep.
 fn rate_in_turn(capacity: &PoolCapacity<'_>, ledger: &Ledger, me: RegionId) -> Rate {
     let beside = ledger.records.iter().filter(|record| record.region != me && record.turn_end().is_none());
     let kept: Tokens = beside

@@ -1,4 +1,4 @@
-//! Finds the keys and values of a customer's bucket from its id.
+//! Recovers the request attributes (keys and values) that select a customer's bucket, to label its usage row.
 
 use crate::Pool;
 use quorate_quota::customers::CustomerId;
@@ -6,11 +6,11 @@ use quorate_quota::matching::bucket_id;
 use quorate_quota::usage::{UsageLabel, Values};
 
 impl Pool {
-    /// The values for a new row whose count has none. A receipt lacks them, and after a loss of data its
-    /// settlement may begin the count.
+    /// The attributes for a new usage row whose count came without any. That happens when a settlement is the
+    /// first count after a data loss, because a request's receipt does not store attributes.
     ///
-    /// `None` unless they are only a registered customer's name, or another row of the customer has them
-    /// unredacted.
+    /// They can be recovered if the policy counts only by a registered customer's name, or if another usage
+    /// row of the customer has them unredacted. Otherwise returns `None`.
     #[must_use]
     pub fn missing_values(&self, UsageLabel { period, bucket, values }: &UsageLabel) -> Option<Values> {
         (values.entries().next().is_none() && self.usage.row(*bucket).is_none()).then_some(())?;

@@ -1,4 +1,9 @@
-//! What a region sees of a bucket in its local pool, when it decides whether to send a lease request.
+//! What a region sees of a bucket in its own copy of the pool, when it decides whether to send a lease
+//! request.
+//!
+//! There is one view each for token buckets, quotas and permits (concurrency slots). A region's *reserve* is
+//! what it may spend without a lease. *Elsewhere* means in the other regions, and *on record* means as of a
+//! region's last lease request.
 
 use crate::Pool;
 use crate::allocate::{allotments, permits, rate};
@@ -27,8 +32,8 @@ pub struct RateView {
     pub spare_elsewhere: Tokens,
     /// The burst of this region's fair share.
     pub due: Tokens,
-    /// The burst of this region's fair share of what neither orphaned leases nor regions that seem
-    /// partitioned hold.
+    /// The burst of this region's fair share, leaving out what it cannot get: leases that nobody can return,
+    /// and those of regions that seem partitioned.
     pub due_of_rest: Tokens,
     /// Another region has recently sent a lease request for this bucket.
     pub is_shared: bool,
@@ -40,14 +45,15 @@ pub struct RateView {
     pub needed_elsewhere: Tokens,
     /// The tokens that other regions have recently requested and not been granted.
     pub lacked_elsewhere: Tokens,
-    /// The burst that the regions with unmet requests lack to hold one request.
+    /// The most burst that any other region with an unmet lease request lacks to hold one of its callers'
+    /// requests.
     pub room_lacked_elsewhere: Tokens,
     /// The burst that other regions lack of their fair shares, and have recently requested without success.
     pub short_elsewhere: Tokens,
-    /// A region that is short does not [go by its rate](goes_by_rate), so `short_elsewhere` says little of
-    /// what it needs.
+    /// Some region below its fair share is not [served by rate](goes_by_rate), so `short_elsewhere` says
+    /// little about what it needs.
     pub is_shortage_vague: bool,
-    /// Another region has booked a turn.
+    /// Another region has booked a turn at using the bucket, which is too small to divide.
     pub is_booked_elsewhere: bool,
     /// The tokens that this region has recently requested and not been granted.
     pub lacked_here: Tokens,
@@ -70,8 +76,8 @@ pub struct QuotaView {
     pub left: Tokens,
     /// A caller waits in another region, and the pool had no tokens for it.
     pub others_wait: bool,
-    /// The pool is empty, and another region may soon need what this one has. A short window usually ends
-    /// first, unless requests keep coming there.
+    /// The pool is empty, and another region may soon need this region's tokens. In a short window that
+    /// requires steady requests there or an overdrawn pool, since the window usually ends first.
     pub is_drained: bool,
     /// An upper bound on other regions' unspent tokens, which they may return.
     pub elsewhere: Tokens,
@@ -79,10 +85,10 @@ pub struct QuotaView {
     pub unspent_here: Tokens,
     /// This region's debt, or its recent unmet shortfall.
     pub unmet: Tokens,
-    /// Regions hold more than the quota has left, or what a repayment waits for. So each must return all its
-    /// tokens.
+    /// Each region must return all its tokens. Either regions hold more than the quota has left, or the
+    /// tokens are needed to repay prepaid credit.
     pub overdrawn: bool,
-    /// The quota has long windows.
+    /// The quota's windows last over a minute.
     pub is_budget: bool,
     /// The quota is prepaid credit, so no new window would make up for lost tokens.
     pub is_prepaid: bool,
@@ -93,26 +99,28 @@ pub struct QuotaView {
 /// A bucket's permits as a region sees them when deciding whether to request or return some.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PermitsView {
-    /// The region's permits that were unused at its last request. `spare` is the part that other regions
-    /// count on getting.
+    /// The region's permits that were unused at its last lease request.
     pub unused: Tokens,
+    /// The part of `unused` that other regions count on getting.
     pub spare: Tokens,
     /// Unleased permits.
     pub free: Tokens,
-    /// Other regions' recent unmet demand, or the excess leased over a lowered limit.
+    /// The permits that other regions recently asked for and the pool cannot supply, or the excess leased
+    /// over a lowered limit.
     pub missing: Tokens,
     /// This region's recent unmet demand.
     pub unmet: Tokens,
-    /// What a shadow had in use beyond its lease, at the region's last request. It waits for no lease.
+    /// For a shadow policy, which never waits for a lease: the permits in use beyond the lease at the
+    /// region's last lease request.
     pub unleased: Tokens,
-    /// The lease that the pool offers to the region's present data.
+    /// The permits that the pool offers the region. Zero if its store has since lost its data.
     pub offered: Tokens,
     /// Permits leased to other regions.
     pub elsewhere: Tokens,
 }
 
-/// The fair shares of the rate that silent regions and orphans leave, in the order of `dues`: the others,
-/// then `me`.
+/// The fair shares of the rate that regions can really get: without orphaned leases, and without the rate of
+/// regions that seem partitioned. The order is that of `dues`: the other regions, then `me`.
 ///
 /// A connected region soon gives back what exceeds its fair share. One that keeps it may be partitioned.
 fn attainable_rates(
@@ -140,9 +148,10 @@ fn attainable_rates(
 pub(super) const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
 /// A region is busy if its requests come at least this often.
 const BUSY_GAP: Micros = Micros::seconds(1);
-/// A region with less than this part of its fair share is short.
+/// A region with less than this percentage of its fair share of the rate counts as short of it.
 const SHORT_PERCENT: i64 = 90;
-/// The threshold for being short where the region's tenants are compared with those of other regions.
+/// Replaces `SHORT_PERCENT` for a region that reports its demand by tenant, so that tenants get fair shares
+/// across regions.
 const SHORT_OF_MIX_PERCENT: i64 = 95;
 
 impl Pool {
@@ -164,8 +173,9 @@ impl Pool {
         let dues = rate::fair_rates(&capacity, demands());
         let attainable = attainable_rates(&capacity, &ledger, (me, demand), &dues);
         let short = |(r, due): (&LeaseRecord, &Rate)| {
-            // An old claim is answered once: its region may be partitioned by now. A request that has
-            // closely followed a claim may have left before it, and is no answer.
+            // Give up rate for an old claim only once, since its region may be partitioned by now. For a
+            // recent claim, do so even if this region has sent a lease request since: that may have left
+            // before the claim arrived.
             let is_exact = goes_by_rate(capacity.rate, r.largest_cost, r.extra.mix());
             let is_new = is_exact && rate::awaits_share(&ledger, r)
                 || ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
@@ -302,8 +312,8 @@ pub(super) fn spare_permits(record: &LeaseRecord) -> Tokens {
     if record.demand.is_positive() { Tokens::ZERO } else { unused_permits(record) }
 }
 
-/// The tokens that a record's region probably has beyond its reserve: what it last reported, and the refill
-/// since that its demand has left. In a turn it leaves none.
+/// The tokens that a record's region probably has beyond its reserve. That is what it last reported, plus the
+/// refill since then that its demand has not used. Zero while it has booked a turn.
 pub(crate) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     spare_after(ledger, record, record.debt())
 }

@@ -1,4 +1,8 @@
-//! Finds what the quotas withhold of their running windows, because it may have been spent.
+//! Finds the tokens that quotas *withhold* in their running windows. After a data loss, a restore or a change
+//! of shares, nobody knows whether they were spent, so they count as spent. A *give-back* makes them
+//! available again.
+//!
+//! A region's *store* is its Redis, and an *allotment* is the tokens that it has leased of a quota.
 
 use super::statements::CLOCK_SLACK;
 use crate::Pool;
@@ -13,7 +17,7 @@ use quorate_quota::policy::{
 };
 use std::sync::Arc;
 
-/// The part of a limit that its buckets cannot use.
+/// The part of a policy's limit that its buckets cannot use for now, because it may have been spent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Withholding {
     /// See [`PolicyView::id`](crate::PolicyView::id).
@@ -25,37 +29,39 @@ pub struct Withholding {
     pub allotted: Tokens,
     /// The quota or burst, with its overshoot.
     pub whole: Tokens,
-    /// The scale of all these amounts.
+    /// The unit of these amounts: whole tokens or millionths.
     pub scale: Scale,
     /// The cluster time at which the whole limit is available again.
     pub until: Micros,
-    /// If customers have anchors: the value of `until` for the buckets without an anchor.
+    /// If some customers' windows count from their own start dates: the value of `until` for the buckets that
+    /// follow the calendar.
     pub calendar_until: Option<Micros>,
     pub causes: Vec<WithheldBy>,
-    /// False for sliding limits in `split`, while the cause has yet to settle, and during
-    /// another give-back.
+    /// Whether the tokens can be given back now. False for sliding limits in `split` mode, until the cause
+    /// has settled, and during another give-back.
     pub can_be_given_back: bool,
-    /// False for sliding limits in `split`.
+    /// Whether the tokens can be given back at all. False for sliding limits in `split` mode.
     pub can_ever_be_given_back: bool,
     /// The policy keeps usage, so a give-back deducts what each bucket has reported as used.
     pub knows_usage: bool,
     /// The usage proves what nearly all buckets have spent, so they can get the rest without an operator.
     pub is_counted: bool,
-    /// Set if only the buckets that a gap in usage marks still lack tokens: their number, and the sum of
-    /// those tokens. `allotted` and `whole` then describe the bucket that lacks the most.
+    /// Set if the only buckets that still lack tokens are those whose usage may have been lost: their number,
+    /// and the sum of those tokens. `allotted` and `whole` then describe the bucket that lacks the most.
     pub in_doubt: Option<(usize, Tokens)>,
 }
 
 impl Withholding {
-    /// Whether this lasts over a minute beyond the cluster time `now`. Otherwise it is neither shown nor
-    /// given back.
+    /// Whether the tokens stay withheld for over a minute beyond the cluster time `now`. Otherwise they are
+    /// neither shown nor given back.
     #[must_use]
     pub fn lasts(&self, now: Micros) -> bool {
         self.until - now > SHORT_WINDOW_MAX
     }
 
-    /// Whether regions give back, without an operator, what data loss takes from this policy. Token buckets
-    /// and short windows soon recover anyway, and a sliding limit in `split` has no holdings to give to.
+    /// Whether regions give back, without an operator, what a data loss takes from this policy. Never for
+    /// token buckets and short windows, which soon recover anyway. Nor for a sliding limit in `split` mode,
+    /// whose shares the pool cannot restore.
     #[must_use]
     pub fn ends_by_itself(policy: &Policy) -> bool {
         let Limit::Quota(quota) = policy.limit else { return false };
@@ -80,12 +86,12 @@ pub enum WithheldBy {
 pub(super) struct WithheldPart {
     cause: WithheldBy,
     tokens: Tokens,
-    /// This part concerns the windows that began by this cluster time.
+    /// The tokens are withheld in the windows that began by this cluster time.
     at: WindowsUntil,
 }
 
-/// A quota or counted limit of one size, with its oldest running window. It computes what that window
-/// withholds.
+/// A quota, sliding limit or concurrency limit of one size, with its oldest running window. It computes the
+/// tokens that this window withholds.
 pub(super) struct RunningLimit<'a> {
     pool: &'a Pool,
     id: u32,
@@ -94,6 +100,7 @@ pub(super) struct RunningLimit<'a> {
     start: Micros,
     /// `None` if each bucket has windows of its own.
     end: Option<Micros>,
+    /// How the limit would be divided among pool and regions if nothing were withheld.
     entitled: Division,
     /// What the pool and the regions actually have in place of `entitled`, and in which windows.
     held: Option<(Holdings, WindowsUntil)>,
@@ -114,7 +121,7 @@ impl Pool {
         .collect()
     }
 
-    /// What one quota withholds from all its buckets.
+    /// The tokens that one quota withholds from every one of its buckets.
     pub(super) fn withholding_of(&self, id: u32, now: Micros) -> Option<Withholding> {
         RunningLimit::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.of_any_size()
     }
@@ -164,6 +171,8 @@ impl<'a> RunningLimit<'a> {
         Some(Self { pool, id, policy, now, start, end, entitled, held })
     }
 
+    /// What is withheld from the policy's own limit, or else from the largest limit that a customer could
+    /// have.
     fn of_any_size(&self) -> Option<Withholding> {
         self.withholding().or_else(|| self.withholding_of_largest_limit())
     }
@@ -221,11 +230,12 @@ impl<'a> RunningLimit<'a> {
         self.entitled.pooled && self.policy.keeps_usage.is_some()
     }
 
-    /// What a region has of the window, and in which windows.
+    /// The share of the limit that a region actually has, and the windows for which that holds.
     fn share(&self, region: RegionId) -> Option<(Share, WindowsUntil)> {
         let Self { pool, id, start, now, .. } = *self;
         let Some((held, until)) = &self.held else {
-            // A counted limit's share that moves waits for one span.
+            // When a share of a sliding or concurrency limit moves, the region must wait for one window or
+            // permit lifetime.
             let cap = pool.initial_level(id, region).filter(|_| !pool.has_full_reserves(self.policy))?;
             let (share, at) =
                 (Share { burst: cap.level, ..Share::default() }, now + (cap.at - pool.cluster.raft_time));
@@ -237,7 +247,8 @@ impl<'a> RunningLimit<'a> {
         })
     }
 
-    /// What the holders lack since a restore, or since shares have moved.
+    /// The tokens that pool and regions lack since a restore from backup, or since a change has moved shares
+    /// between them.
     pub(super) fn moved(&self) -> Option<WithheldPart> {
         let held = self.held.as_ref().map(|(held, _)| held);
         let cause = match held.and_then(|held| held.lack) {
@@ -264,14 +275,15 @@ impl<'a> RunningLimit<'a> {
         })
     }
 
-    /// Lost allotments that [`Self::lost`] misses: those of a region that told of its loss only after a later
-    /// one was given back, and those that are less than a token of the policy's own limit.
+    /// The data losses that [`Self::lost`] misses although allotments were lost. Either the region reported
+    /// its loss only after a later loss was given back, or the loss is less than a token of the policy's own
+    /// limit.
     fn lost_but_unlisted(&self) -> Vec<WithheldPart> {
         let cluster = &self.pool.cluster;
         let is_missed = self.recovers_losses()
             && self.pool.ledgers.lost.has_any(self.id, self.now)
             && self.lost().next().is_none()
-            // A store that has yet to be described may have a predecessor in use.
+            // Until a region has described its store's data, its former data may still be in use.
             && cluster.holders().all(|member| cluster.gaps(member.id).is_some());
         let part = |(member, _, at): (Member, Gaps, Micros)| WithheldPart {
             cause: WithheldBy::DataLoss(member.name),
@@ -301,7 +313,8 @@ impl<'a> RunningLimit<'a> {
             .is_some_and(|give_back| give_back.has_reserve(region, self.start))
     }
 
-    /// What a region lacks since its loss at cluster time `at`. `None` if nothing is left to give back.
+    /// The tokens that a region lacks since it lost its data at cluster time `at`. `None` if nothing is left
+    /// to give back.
     fn lost_share(&self, region: RegionId, gaps: Gaps, at: Micros) -> Option<Tokens> {
         let Self { pool, id, policy, start, .. } = *self;
         let Some((held, _)) = &self.held else {

@@ -1,4 +1,5 @@
-//! Finds what the customers of each plan lack of a quota that withholds tokens.
+//! Finds, for each plan, the tokens that its customers cannot use of a quota. Such tokens are *withheld*:
+//! they count as spent after a data loss or a change, because nobody knows whether they were.
 
 use super::withheld::{RunningLimit, Withholding};
 use crate::Pool;
@@ -7,7 +8,7 @@ use quorate_quota::limit::Amount;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What a quota withholds from the customers of one plan, in the scale of the policy.
+/// The tokens that a quota withholds from each customer of one plan, in the policy's unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanWithholding {
     pub plan: Arc<str>,
@@ -18,8 +19,9 @@ pub struct PlanWithholding {
 }
 
 impl Pool {
-    /// The plans that lack something at cluster time `now`, by the ids of these policies. Prepaid credit has
-    /// none, since its balances are the customers' own. May scan every ledger.
+    /// For each policy in `all`, by id: the plans whose customers lack tokens at cluster time `now`. Leaves
+    /// out prepaid credit, since its balances differ by customer and not by plan. May scan every bucket's
+    /// ledger.
     #[must_use]
     pub fn withheld_of_plans(&self, all: &[Withholding], now: Micros) -> BTreeMap<u32, Vec<PlanWithholding>> {
         let customer_policies = all.iter().filter_map(|part| {
@@ -43,7 +45,8 @@ impl Pool {
         of_policies.collect()
     }
 
-    /// The most that a running window has lost of allotments, by policy and by the bucket's quota.
+    /// The most allotted tokens that any running window has lost with a store's data, by policy id and by the
+    /// size of the bucket's quota.
     fn largest_lost_allotments(
         &self,
         policies: impl Iterator<Item = u32>,

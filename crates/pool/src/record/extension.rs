@@ -1,9 +1,11 @@
-//! The rarely used fields of a lease record. There are millions of records, so these lie behind one pointer.
+//! The rarely used fields of a lease record, which is the pool's note of one region's lease on one bucket.
+//! There are millions of records, so these fields are boxed together behind one pointer.
 
 use super::{Occupancy, OrphanedLease};
 use crate::demand_mix::DemandMix;
 
-/// A record's orphaned lease, occupied slots and demand mix. `None` exactly if it has none of them.
+/// The optional parts of a lease record: a former lease that may still be in use, the occupied slots of a
+/// sliding limit, and the demand by tenant. Allocates nothing if the record has none of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordExtension(Option<Box<ExtensionParts>>);
 
@@ -27,7 +29,7 @@ impl RecordExtension {
         self.0 = (parts != ExtensionParts::default()).then(|| Box::new(parts));
     }
 
-    /// The unexpired leases of the region's earlier epochs.
+    /// The region's orphaned leases: former leases that it cannot return, and that have not expired yet.
     #[must_use]
     pub fn orphan(&self) -> Option<OrphanedLease> {
         self.0.as_ref()?.orphan
@@ -45,7 +47,7 @@ impl RecordExtension {
         self.change(|parts| parts.orphan = orphan);
     }
 
-    /// Set if the lease is of a sliding limit.
+    /// The slots that the region has occupied. `None` unless the lease is of a sliding limit.
     pub(crate) fn slots(&self) -> Option<&Occupancy> {
         self.0.as_ref()?.slots.as_deref()
     }
@@ -70,7 +72,8 @@ impl RecordExtension {
         }
     }
 
-    /// The memory of a sliding limit's record. Orphans and mixes soon end, and do not count.
+    /// The heap memory that a sliding limit's record uses. Orphaned leases and demand mixes are short-lived,
+    /// and are not counted.
     pub(crate) fn bytes(&self) -> usize {
         let fixed = size_of::<(Option<OrphanedLease>, Occupancy, [usize; 3])>();
         let with_step = |all: usize, step| all.saturating_add(size_of_val(&step));

@@ -1,8 +1,11 @@
-//! The slots of a sliding limit that a region has occupied, as its last lease request told.
+//! How the pool counts a region's use of a sliding-window limit. Such a limit is a number of *slots*, and
+//! each admitted token occupies one slot for the length of the window. With each lease request, the region
+//! sends a *forecast* of when its occupied slots become free.
 //!
-//! The pool counts the larger of a region's lease and of its occupied slots beyond its reserve. So a region
-//! may give up slots that are occupied, and they are free for others once its forecast says so. A lease that
-//! ends unreturned may be fully occupied, so it counts for one more window.
+//! The pool counts the larger of two amounts: the region's lease, and the slots that it occupies beyond its
+//! *reserve* (the slots that it has without a lease). So a region may give up slots that are still occupied.
+//! Others get them once its forecast says that they are free. A lease that ends unreturned may be fully
+//! occupied, so it counts for one more window.
 //!
 //! A forecast needs a log of slots in the store. The two counters that estimate a `split` sliding window
 //! would not do: with leases, stores whose windows are out of phase would admit one and a half times the
@@ -16,11 +19,11 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Forecast, RateAndBurst};
 use serde::{Deserialize, Serialize};
 
-/// How long the cost of waiting requests stays on record. By then the region has reported what became of
-/// them.
+/// How long the pool remembers the cost of the requests that waited for a lease. By then the region has
+/// reported whether they were admitted.
 const AWAITED_FOR: Micros = Micros::seconds(3);
-/// Slots that free in the pool are saved this long for a starved region. Its caller may round its wait up to
-/// a second.
+/// How long newly freed slots are set aside for a starved region, one that keeps denying requests. That
+/// covers a denied caller who rounds its retry delay up to a whole second.
 pub(crate) const SAVED_FOR: Micros = Micros::millis(1_500);
 
 /// The slots that one region has occupied, and when they become free. Times are Raft times.
@@ -28,23 +31,27 @@ pub(crate) const SAVED_FOR: Micros = Micros::millis(1_500);
 pub struct Occupancy {
     /// The length of the limit's window.
     pub(crate) window: Micros,
+    /// When the occupied slots become free, as the region last reported.
     pub(crate) forecast: Forecast,
-    /// False while lost data may have occupied the region's reserve.
+    /// False while the region's reserve may be occupied by requests that its store has lost track of.
     pub(crate) has_reserve: bool,
     /// The occupied slots less the reserve, at the ledger's time.
     pub(crate) above_reserve: Tokens,
-    /// Once the lease's incarnation is over: when the store has stopped using it, and its kept part.
+    /// Set once the region's liveness has lapsed: the time at which its store stops using the lease, and the
+    /// time at which it stops using the lease's kept part (the part that outlasts a lapse).
     pub(crate) ended: Option<(Micros, Option<Micros>)>,
-    /// Advisory: the cost of the requests that waited for the answer.
+    /// Advisory: the total cost of the requests that were waiting for the answer to the lease request.
     pub(crate) awaited: Tokens,
-    /// Advisory: since when the region has been claiming slots that others got.
+    /// Advisory: since when the region has been denying requests and asking in vain for slots.
     pub(crate) starved_since: Option<Micros>,
-    /// Advisory: the slots that have just freed in the pool, and until when they are saved.
+    /// Advisory: the slots that have just become free in the pool, and until when they are set aside for
+    /// starved regions.
     pub(crate) saved: (Tokens, Micros),
 }
 
 impl Occupancy {
-    /// From when the pool counts only the kept part of an ended lease, and from when nothing of it.
+    /// When the pool stops counting an ended lease, and when it stops counting the lease's kept part. Each is
+    /// one window after the store last used it.
     fn free_from(&self) -> Option<(Micros, Option<Micros>)> {
         let window = if planted(Bug::SlotsEndWithLease) { Micros::ZERO } else { self.window };
         self.ended.map(|(lease, kept)| (lease + window, kept.map(|kept| kept.max(lease) + window)))
@@ -65,12 +72,14 @@ impl LeaseRecord {
         self.extra.slots().map_or(Tokens::ZERO, |slots| slots.above_reserve.or_zero())
     }
 
-    /// The slots that no other region may get, without orphans.
+    /// The slots that no other region may get: the larger of the lease and the occupied slots beyond the
+    /// reserve. Orphaned leases are not included.
     pub(crate) fn counted_slots(&self) -> Tokens {
         if planted(Bug::OccupiedSlotsReturned) { self.burst } else { self.burst.max(self.occupied()) }
     }
 
-    /// The region's free slots, with those of its reserve. Negative if it has occupied more than it holds.
+    /// The unoccupied slots in the region's lease and reserve. Negative if it has occupied more than it
+    /// holds.
     pub(crate) fn free_slots(&self) -> Tokens {
         self.extra.slots().map_or(Tokens::ZERO, |slots| self.burst - slots.above_reserve)
     }
@@ -82,7 +91,7 @@ impl LeaseRecord {
         if is_served { awaited.min(self.free_slots()) } else { Tokens::ZERO }
     }
 
-    /// Whether a starved region's claim has just been served by a later entry.
+    /// Whether the region was starved of slots and has just been granted some, after its last lease request.
     pub(crate) fn has_turn(&self, now: Micros) -> bool {
         let served = self.extra.slots().and_then(|slots| slots.starved_since);
         served.is_some_and(|at| at > self.requested_at && now < at + SAVED_FOR)
@@ -110,8 +119,8 @@ impl LeaseRecord {
         }
     }
 
-    /// Shrinks the lease one window after its incarnation has ended. Until then a lease request can continue
-    /// it.
+    /// Shrinks a lease one window after its region's liveness has lapsed. Until then, a new lease request can
+    /// continue the lease.
     fn end_slots(&mut self, capacity: &PoolCapacity<'_>, now: Micros) {
         let (Some(incarnation), Some(slots)) = (self.tied_incarnation(), self.extra.slots_mut()) else {
             return;
@@ -131,7 +140,8 @@ impl LeaseRecord {
         }
     }
 
-    /// Counts the slots of data that the store has lost beside those of its next lease.
+    /// After the region's store has lost its data, turns the record's slots into an orphaned lease. The pool
+    /// then counts them in addition to the region's next lease.
     pub(crate) fn orphan_slots(&mut self) {
         let burst = self.counted_slots();
         let Some(slots) = self.extra.slots().cloned() else { return };
@@ -149,8 +159,8 @@ impl LeaseRecord {
         self.end();
     }
 
-    /// Makes the record count a correction's slots, reserve included, as those of the data that the store has
-    /// had `since` an epoch.
+    /// Prepares the record to count the slots that an operator's correction marks as occupied, including
+    /// those of the reserve. They count for the store's present data, which began in epoch `since`.
     pub(crate) fn prepare_corrected_slots(&mut self, capacity: &PoolCapacity<'_>, since: u64) {
         if self.epoch < since {
             self.orphan_slots();
@@ -161,8 +171,8 @@ impl LeaseRecord {
         self.extra.set_slots(Some(Occupancy { window, has_reserve: true, ..known.unwrap_or_default() }));
     }
 
-    /// Frees the slots that are only presumed occupied, at an operator's request. Stores may still use ended
-    /// leases `until` this time.
+    /// Frees the slots that are only presumed occupied, at an operator's request. `until` is the last time at
+    /// which stores may still use ended leases.
     pub(crate) fn free_presumed_slots(&mut self, until: Micros) {
         let Some(slots) = self.extra.slots_mut() else { return };
         if let Some((_, kept)) = slots.ended {

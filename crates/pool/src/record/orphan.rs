@@ -1,12 +1,12 @@
-//! What a store may still use of a lease that its region can no longer return.
+//! Orphaned leases: leases that a region can no longer return, but that its store (its Redis) may still use.
 
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::RateAndBurst;
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use serde::{Deserialize, Serialize};
 
-/// A lease in data that the store may have lost, or of an incarnation that has ended. The pool presumes it in
-/// use until it expires.
+/// A lease that its region can no longer return, because its store may have lost its data or its liveness has
+/// lapsed. The pool presumes the lease in use until it expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanedLease {
     pub burst: Tokens,
@@ -19,12 +19,13 @@ pub struct OrphanedLease {
 }
 
 impl OrphanedLease {
-    /// A marker for a token bucket's lease that has ended `at` this time. It holds nothing, and explains for
-    /// a while why the pool lacks tokens.
+    /// An empty orphaned lease, which only records that a token bucket's lease ended unreturned `at` this
+    /// time. For a while it explains why the pool lacks tokens.
     pub(crate) fn marker(at: Micros) -> Self {
         Self { until: at + CATCH_UP_MAX, ..Self::default() }
     }
 
+    /// Whether this holds no rate or burst, and only records when a lease ended. See [`Self::marker`].
     pub(crate) fn is_marker(&self) -> bool {
         (self.rate, self.burst) == Default::default()
     }
@@ -40,7 +41,7 @@ impl OrphanedLease {
         self.rate += lease.rate;
     }
 
-    /// Lets a part of what was [added](Self::add) last `until` a later time.
+    /// Extends `more`, a part of the rate and burst already [added](Self::add), `until` a later time.
     pub(super) fn keep(&mut self, more: RateAndBurst, until: Micros) {
         let (kept, kept_until) = self.kept.unwrap_or_default();
         self.kept = Some((kept.plus(more), kept_until.max(until)));

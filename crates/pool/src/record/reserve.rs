@@ -1,15 +1,16 @@
-//! The reserve that an allotment's balance includes.
+//! The size of a region's reserve, as counted in its balance of a quota. The reserve is the part of a limit
+//! that a region may spend without a lease.
 
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// The size of a reserve, in seven bytes. They hold any amount that a store counts, and fit beside the tag of
-/// a [`LeaseTenure`](super::LeaseTenure).
+/// The size of a region's reserve in tokens, packed into seven bytes. Those hold any amount that a store
+/// counts, and leave room for the tag of a [`LeaseTenure`](super::LeaseTenure).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CountedReserve([u8; 7]);
 
 impl CountedReserve {
-    /// The balance does not follow the reserve: that is lost, or the record is of an earlier release.
+    /// No reserve is tracked, because the region has lost it or an earlier release wrote the record.
     pub const NONE: Self = Self([u8::MAX; 7]);
 
     pub(crate) fn of(tokens: Tokens) -> Self {

@@ -1,5 +1,5 @@
-//! A [`LeaseRecord`] in snapshots. Records that are not tied to an incarnation are encoded as in every
-//! earlier format.
+//! How a [`LeaseRecord`] is encoded in snapshots. A record that uses no newer feature, such as a lease tied
+//! to its region's liveness, is encoded as in every earlier format.
 
 use super::{CountedReserve, LeaseRecord, LeaseTenure, Occupancy, OrphanedLease, RecordExtension};
 use crate::demand_mix::DemandMix;
@@ -7,18 +7,20 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Incarnation, RateAndBurst};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The length of an allotment.
+/// The lease length that marks a record as an allotment (the lease of a quota), which has no fixed expiry.
 const ENDLESS: Micros = Micros(EXACT_MAX);
 
-/// The first two variants encode like an `Option` of the orphaned lease.
+/// The optional parts that end an encoded lease record. The first two variants encode like an `Option` of the
+/// orphaned lease.
 #[derive(Serialize, Deserialize)]
 enum RecordTail {
     Plain,
     Orphan(OrphanedLease),
     WithLiveness(Option<OrphanedLease>, Incarnation),
-    /// With the kept parts of the orphaned lease and of the lease.
+    /// A record with kept parts, which outlast the region's liveness: that of the orphaned lease with its
+    /// expiry, and that of the current lease.
     Keeps(Option<OrphanedLease>, Option<Incarnation>, Option<(RateAndBurst, Micros)>, RateAndBurst),
-    /// With the reserve that an allotment's balance includes.
+    /// An allotment, with the size of the reserve that its balance includes.
     Allots(Option<OrphanedLease>, Tokens),
     /// Like `Keeps`, with the occupied slots of a sliding limit.
     Slides(
@@ -28,7 +30,7 @@ enum RecordTail {
         RateAndBurst,
         Box<Occupancy>,
     ),
-    /// Like `Keeps`, with the mix of a shared bucket.
+    /// Like `Keeps`, with the region's demand by class and tenant on a bucket that tenants share.
     Shares(
         Option<OrphanedLease>,
         Option<Incarnation>,

@@ -1,4 +1,7 @@
-//! Sizes the standing allotments of one bucket.
+//! Sizes the standing allotments of one bucket: the tokens that regions get in every window without asking.
+//!
+//! A *holder* is a region that has such an allotment. It may use it in windows that start before its *cover*,
+//! a time that advances with each of its heartbeats. The *kept part* of an allotment lasts an hour longer.
 
 use super::Covers;
 use super::kept::KeptParts;
@@ -12,21 +15,21 @@ use quorate_quota::policy::SHORT_WINDOW_MAX;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-/// All regions together hold at most this part of the pool. The rest serves a request that lands elsewhere,
-/// and a tenant whose region is lost.
+/// The standing allotments of all regions together are at most this percentage of the pool. The rest serves
+/// requests that arrive in another region, and tenants whose usual region has failed.
 const HELD_MAX_PERCENT: i64 = 75;
 /// In windows up to this long, the only active region may hold the whole pool if its requests wait. Such
 /// windows leave no time for a lease request, and the allotment ends with the cover if the region is lost.
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(2);
 
-/// A policy's id, and the version since which its limit is divided as it is.
+/// A policy's id, and the version in which the division of its limit among the regions last changed.
 pub(crate) type DivisionVersion = (u32, u64);
 
 /// The regions that have a standing allotment of one bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holders {
-    /// The revision that the allotments were sized for. Under another they still count, but no region uses
-    /// them.
+    /// The division of the limit that the allotments were sized for. Once the policy is divided differently,
+    /// the pool still counts them, but no region uses them.
     revision: DivisionVersion,
     all: SmallVec<[StandingHolder; 1]>,
 }
@@ -36,8 +39,10 @@ pub(crate) struct Holders {
 struct StandingHolder {
     region: RegionId,
     tokens: Tokens,
+    /// When the region last asked for a larger allotment.
     asked_at: Micros,
-    /// What the region may still take in windows that start before `former_before`.
+    /// The allotment before it was reduced. The region may still take this much in windows that start before
+    /// `former_before`.
     former: Tokens,
     former_before: Micros,
 }
@@ -55,7 +60,8 @@ impl StandingHolder {
         self.tokens = tokens;
     }
 
-    /// Whether every window with the former amount has ended, however long the windows have been.
+    /// Whether all windows in which the amount before the last reduction applied have ended, whatever their
+    /// length.
     fn has_former_amount_ended(&self, now: Micros) -> bool {
         self.former_before + SHORT_WINDOW_MAX <= now
     }
@@ -65,12 +71,14 @@ impl StandingHolder {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AllotmentSizing {
     pub(crate) revision: DivisionVersion,
-    /// The pool's part of each window. `None` if only the next request can tell.
+    /// The pool's part of each window. `None` if requests may override the limit, so that only the next
+    /// request can tell.
     pub(crate) pool: Option<Tokens>,
     pub(crate) scale: Scale,
-    /// The part of `pool` that all regions together keep in a partition.
+    /// The percentage of `pool` that all regions together may go on using while they are partitioned.
     pub(crate) kept_percent: i64,
-    /// See [`SHARES_KEPT_PARTS`](crate::entry::SHARES_KEPT_PARTS).
+    /// Whether the regions' kept parts are divided fairly among them. See
+    /// [`SHARES_KEPT_PARTS`](crate::entry::SHARES_KEPT_PARTS).
     pub(crate) shares_kept: bool,
     /// The running window.
     pub(crate) window: Window,
@@ -103,8 +111,8 @@ impl Holders {
     }
 }
 
-/// Resizes the standing allotments of one bucket at cluster time `now`. A kept part never exceeds its
-/// holder's tokens, and the holder stays as long as the part counts.
+/// Resizes the standing allotments of one bucket at cluster time `now`. It ensures that a region's kept part
+/// never exceeds its allotment, and that the region stays listed while the pool counts its kept part.
 pub(super) struct BucketResizer<'a> {
     pub(super) name: BucketId,
     pub(super) holders: &'a mut Holders,
@@ -129,7 +137,7 @@ impl BucketResizer<'_> {
         self.reduce(|holder| if is_ended(holder.region) { Tokens::ZERO } else { Tokens::MAX });
     }
 
-    /// Ends the allotments of another revision.
+    /// Ends all allotments if they were sized for another division of the limit than `revision`.
     pub(super) fn revise(&mut self, revision: DivisionVersion) {
         if std::mem::replace(&mut self.holders.revision, revision) != revision {
             self.end(|_| true);
@@ -152,15 +160,16 @@ impl BucketResizer<'_> {
         }
     }
 
-    /// Sets each region's kept part to as much of its allotment as fits, with at `most` this much for all
-    /// together.
+    /// Sets each region's kept part to as much of its allotment as fits. All kept parts together stay within
+    /// `most`.
     fn keep(&mut self, most: Tokens, sizing: &AllotmentSizing) {
         let (name, window, mut left) = (self.name, sizing.window, most);
         for (&StandingHolder { region, tokens, .. }, share) in
             self.holders.all.iter().zip(self.shares(most, sizing))
         {
             let room = most - self.others(region).map(|other| self.kept_in(other, window)).sum();
-            // A silent region would not read a larger part, and the majority would lack it.
+            // Do not enlarge an unreachable region's kept part: it would not learn of that, and the other
+            // regions would lack the tokens.
             let wanted = if self.is_heard(region) { tokens.min(room) } else { Tokens::ZERO };
             let kept = self.kept.held(name, region).max(wanted).min(share).min(left);
             left -= kept;
@@ -168,8 +177,8 @@ impl BucketResizer<'_> {
         }
     }
 
-    /// The most that each holder should keep: a max-min fair share of what silent regions leave. Demand has
-    /// sized the allotments that limit it.
+    /// The largest kept part for each holder: a max-min fair share of what unreachable regions leave of
+    /// `most`. A share is limited by the holder's allotment, which reflects its demand.
     fn shares(&self, most: Tokens, sizing: &AllotmentSizing) -> Vec<Tokens> {
         let (all, scale) = (|| self.holders.all.iter(), sizing.scale);
         if !sizing.shares_kept {
@@ -193,6 +202,7 @@ impl BucketResizer<'_> {
         self.holders.all.iter().filter(move |holder| holder.region != region)
     }
 
+    /// Whether the region has renewed its liveness recently enough that its cover is still in the future.
     fn is_heard(&self, region: RegionId) -> bool {
         self.now < self.covers.of(region)
     }
@@ -201,8 +211,9 @@ impl BucketResizer<'_> {
         self.kept.counted(self.name, holder.region, window.start)
     }
 
-    /// Adds to the region's standing allotment half of what nobody holds. If there is no room although its
-    /// requests wait, makes room. The `active` regions have asked for tokens in the running window.
+    /// Enlarges the asking region's standing allotment by half of the pool that no region holds. If nothing
+    /// fits although requests wait there, shrinks another region's allotment. The `active` regions have asked
+    /// for tokens in the running window.
     pub(super) fn enlarge(&mut self, ask: &StandingAsk, sizing: &AllotmentSizing, active: &[RegionId]) {
         let (window, others) = (sizing.window, || self.others(ask.region));
         let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);
@@ -256,8 +267,8 @@ impl BucketResizer<'_> {
         }
     }
 
-    /// Ends the allotments that nobody has asked about since `idle_since`, and forgets what has run out.
-    /// Returns whether a holder is left.
+    /// Ends the allotments that no region has asked for since `idle_since`, and forgets former amounts that
+    /// no longer apply. Returns whether any region still has an allotment.
     pub(super) fn retire(&mut self, idle_since: Micros) -> bool {
         for holder in self.holders.all.iter_mut().filter(|holder| holder.has_former_amount_ended(self.now)) {
             holder.former = Tokens::ZERO;

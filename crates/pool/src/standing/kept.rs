@@ -1,7 +1,9 @@
-//! The kept parts of standing allotments, which apply for an hour beyond their region's cover.
+//! The *kept parts* of standing allotments. A standing allotment is the tokens that a region gets in every
+//! window of a short quota without asking. It applies up to the region's *cover*, a time that advances with
+//! each heartbeat. Its kept part applies for an hour longer, so that a partitioned region can go on serving.
 //!
-//! So a reduced kept part would count at its former size for an hour. The region shortens that with an
-//! [acknowledgement](AckKept).
+//! A kept part that is reduced would thus count at its former size for an hour. The region shortens that time
+//! with an [acknowledgement](AckKept).
 //!
 //! The pool counts at least what the region can take:
 //!
@@ -29,9 +31,9 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeptParts {
     buckets: LedgerMap<SmallVec<[KeptPart; 1]>>,
-    /// The reductions of every region that has had a kept part.
+    /// For each region that has had a kept part: how many reductions it has acknowledged.
     regions: BTreeMap<RegionId, Reductions>,
-    /// The ids of at least all policies in `buckets`.
+    /// The policy ids of all `buckets`, and possibly some that no longer have a kept part.
     policies: BTreeSet<u32>,
 }
 
@@ -40,29 +42,33 @@ pub(super) struct KeptParts {
 struct KeptPart {
     region: RegionId,
     tokens: Tokens,
-    /// What the region may take in windows that start before `former_before`, until it has read `reduction`.
+    /// The size before the last reduction. The region may take this much in windows that start before
+    /// `former_before`, until it has read the reduction numbered `reduction`.
     former: Tokens,
     former_before: Micros,
     reduction: u64,
 }
 
-/// How far a region has followed the reductions of its parts, which are numbered from 1.
+/// How far a region has acknowledged the reductions of its kept parts. Reductions are numbered from 1, and
 /// `ended <= acked <= sealed <= made`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Reductions {
+    /// The number of the region's latest reduction.
     made: u64,
-    /// An irrevocable entry follows the reductions up to this number, so a member that has read it never
-    /// forgets them.
+    /// The reductions up to this number precede an irrevocable log entry. A daemon that has read that entry
+    /// never forgets them.
     sealed: u64,
     /// The region applies the reductions up to this number in all windows that start after `entered`.
     acked: u64,
+    /// The latest start of a window that the region may have entered when it last acknowledged.
     entered: Micros,
     /// The region applies the reductions up to this number in all windows that have not ended.
     ended: u64,
 }
 
 impl Reductions {
-    /// The `part`'s former size, if it counts in a window with this `start`.
+    /// The size that a kept `part` had before its reduction, if that still counts in a window with this
+    /// `start`. Otherwise zero.
     fn former_in(&self, part: &KeptPart, start: Micros) -> Tokens {
         let known = if start > self.entered { self.acked } else { self.ended };
         if part.reduction > known && start < part.former_before { part.former } else { Tokens::ZERO }
@@ -75,7 +81,8 @@ impl Reductions {
     }
 }
 
-/// Kept parts apply to the windows that start before this time.
+/// The time until which a region with this `cover` may use its kept parts: they apply to windows that start
+/// before it.
 pub(super) fn kept_cover(cover: Micros) -> Micros {
     cover + KEPT_IN_STORE
 }
@@ -98,7 +105,8 @@ impl KeptParts {
         self.part(name, region).map_or(Tokens::ZERO, |part| part.tokens)
     }
 
-    /// The most that the region may take of its part, in a covered window with this `start`.
+    /// The most that the region may take under its kept part in a window with this `start`. The caller checks
+    /// that kept parts apply to that window.
     pub(super) fn counted(&self, name: BucketId, region: RegionId, start: Micros) -> Tokens {
         let Some((part, reductions)) = self.part(name, region).zip(self.regions.get(&region)) else {
             return Tokens::ZERO;
@@ -130,7 +138,7 @@ impl KeptParts {
         part.tokens = tokens;
     }
 
-    /// Forgets what counts in no window that runs at `now`.
+    /// Forgets the bucket's kept parts, and their former sizes, that count in no window running at `now`.
     pub(super) fn forget_ended(&mut self, name: BucketId, now: Micros) {
         let Some(parts) = self.buckets.get_mut(&name) else { return };
         for part in parts.iter_mut() {

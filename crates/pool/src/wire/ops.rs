@@ -1,4 +1,5 @@
-//! How an [`Op`] is stored and sent, and the feature level of each form.
+//! How an [`Op`] is encoded in the Raft log, and the *feature level* of each encoding. That is a version
+//! number which all daemons in the cluster must support before the encoding may be used.
 //!
 //! A released variant cannot gain a field, so an operation that has grown has several variants here.
 
@@ -25,7 +26,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow::{self, Borrowed};
 use std::collections::BTreeMap;
 
-/// An operation as the log has it. Variants and fields are encoded by position, so only append variants.
+/// An operation as it is encoded in the Raft log. Variants and fields are encoded by position, so only append
+/// variants.
 #[derive(Serialize, Deserialize)]
 enum WireOp<'a> {
     Found(Cow<'a, [RegionName]>, Cow<'a, [Policy]>),
@@ -40,7 +42,7 @@ enum WireOp<'a> {
     RequestWindowLease(Cow<'a, WindowLeaseRequest>),
     ReportClock(ClockReport),
     RaiseFeatureLevel(u32),
-    /// The members, the witnesses among them, and the policies.
+    /// Founds a cluster. Has the names of all its members, the witnesses among them, and the policies.
     FoundWithWitnesses(Cow<'a, [RegionName]>, Cow<'a, [RegionName]>, Cow<'a, [Policy]>),
     AddWitness(Cow<'a, AddRegion>),
     LendReserve(Cow<'a, LendReserve>),

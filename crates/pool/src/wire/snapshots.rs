@@ -1,4 +1,4 @@
-//! Writes the pool in a snapshot, and reads it in every supported format.
+//! Encodes the pool for Raft snapshots, and decodes every supported snapshot format.
 //!
 //! | format | adds |
 //! | --- | --- |
@@ -97,7 +97,7 @@ impl Pool {
     }
 }
 
-/// The fields that follow the members in every format.
+/// The fields of the pool that follow the list of members in snapshot formats 4 to 10.
 #[derive(Debug, Deserialize)]
 struct CommonFields {
     raft_time: Micros,

@@ -1,4 +1,5 @@
-//! Divides what all regions keep of a bucket among those that hold its leases.
+//! Divides among the regions the part of a bucket that they may go on using in a partition. Each region's
+//! portion is the *kept part* of its lease.
 
 use crate::allocate::offer::max_min;
 use crate::allocate::rate::burst_for;
@@ -7,20 +8,21 @@ use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Tokens};
 use std::cmp::Reverse;
 
-/// A reported demand counts for this long. A busy region repeats it twice as often.
+/// How long the demand that a region has reported stays valid. A busy region reports twice in this time.
 const DEMAND_LASTS: Micros = Micros::seconds(10);
 /// A region's need is this percentage of its demand, which leaves it some headroom.
 const HEADROOM_PERCENT: i64 = 125;
 /// Each region gets at least this percentage of an even share, since light demand goes unreported.
 const UNREPORTED_PERCENT: i64 = 50;
-/// Kept parts move only for a region that has less than this part of its share.
+/// Kept parts are redistributed only if some region has less than this percentage of its fair share.
 const SHORT_PERCENT: i64 = 80;
 
-/// One region's amounts when kept parts are divided. All are bursts, or slots.
+/// One region's figures for dividing the kept parts. All are amounts of burst, or slots of a sliding limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RegionPart {
     /// The kept part that the region should have.
     pub(super) due: Tokens,
+    /// The kept part that the region has now.
     kept: Tokens,
     /// The region's lease, which no kept part exceeds.
     held: Tokens,
@@ -44,13 +46,15 @@ impl RegionPart {
         Self { due: Tokens::ZERO, kept: record.kept.burst.min(held), held, least, needed: needed.or_zero() }
     }
 
+    /// Whether the region keeps so much less than it is due that others should give some up.
     pub(super) fn is_short(&self) -> bool {
         self.kept < self.due && (self.kept < self.due.percent(SHORT_PERCENT) || self.kept < self.least)
     }
 }
 
-/// Divides `all` in three rounds: room for one request, then demand, then the rest of the leases. If there is
-/// no room for a request in every region, busy ones go first, and then those that keep most already.
+/// Divides the burst `all` among the regions, and sets each one's `due`. There are three rounds: room for one
+/// request, then for the region's demand, then for the rest of its lease. If not every region can have room
+/// for a request, busy regions go first, and then those that keep most already.
 pub(super) fn divide(all: Tokens, shares: &mut [RegionPart]) {
     let mut served: Vec<&mut RegionPart> = shares.iter_mut().collect();
     served.sort_by_key(|share| (!share.needed.is_positive(), Reverse(share.kept)));
