@@ -1,8 +1,12 @@
-//! Advances: the costs that prepaid credit has paid in place of quotas, and how much the quotas have repaid.
+//! Tracks *advances*: the costs that a customer's prepaid credit has paid in place of its quotas. A quota
+//! that turns out to have unspent tokens *repays* the credit.
 //!
-//! Stores count an advance like usage, separately for each size that the quotas had when credit paid. A quota
-//! repays only from room below that size, so raising a quota gives no credit back. Every quota of the advance
-//! must have the room.
+//! Stores count an advance like usage, separately for each size that the quotas had when the credit paid. A
+//! quota repays only from its unspent tokens below that size, so raising a quota gives no credit back. Every
+//! quota of the advance must have those tokens unspent.
+//!
+//! A *dataset* is the data of a region's store (its Redis) since that was last empty. In a *correction*, an
+//! operator sets how many tokens a bucket has left.
 
 use super::usage::{REPAID, UsageSource};
 use quorate_quota::amount::Micros;
@@ -17,11 +21,12 @@ const ADVANCES_MAX: usize = 4_000_000;
 /// The most parts of one advance, one for each combination of quota sizes.
 const PARTS_MAX: usize = 64;
 
-/// All advances, by [their ids](AdvanceLabel::id). Empty below feature level 10. Clones are cheap.
+/// All advances (costs that credit has paid for quotas), by [their ids](AdvanceLabel::id). Empty below
+/// feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advances {
     all: SharedMap<(CustomerId, BucketId), Advance>,
-    /// The advances' ids, ordered by the end of their first windows.
+    /// An index of the advances' ids, ordered by the time at which the first of their quota windows ends.
     ending: SharedMap<(Micros, BucketId), ()>,
 }
 
@@ -29,11 +34,13 @@ pub(super) struct Advances {
 /// repaid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Advance {
-    /// The label of the advance's first count, without the quotas whose windows are closed.
+    /// Names the credit and the quota windows, as the first report of the advance did. Quotas whose windows
+    /// have closed are removed from it.
     pub(super) label: AdvanceLabel,
     /// Sorted by quota sizes, smallest first.
     parts: Vec<AdvancePart>,
-    /// One of the advance's windows is closed, so regions' counts no longer change the advance.
+    /// One of the advance's quota windows has closed, and the debt was carried over to the other quotas.
+    /// Regions' reports then no longer change the advance.
     pub(super) is_carried: bool,
 }
 
@@ -44,6 +51,7 @@ struct AdvancePart {
     sizes: Vec<i64>,
     /// What corrections had added to the quotas when credit last paid.
     corrected: Vec<i64>,
+    /// The tokens that the credit has paid, as counted by each region's dataset.
     totals: Vec<(UsageSource, i64)>,
     repaid: i64,
 }
@@ -54,7 +62,8 @@ impl AdvancePart {
         self.totals.iter().fold(self.repaid.saturating_neg(), |sum, (_, total)| sum.saturating_add(*total))
     }
 
-    /// How many tokens every one of the quotas could still take on, within its size at the time.
+    /// The most tokens that the quotas can repay of this part: the fewest that any of them has unspent,
+    /// within the size that it had when the credit paid.
     fn room(&self, fills: &[WindowFill]) -> i64 {
         let room = |((fill, size), corrected): ((&WindowFill, &i64), &i64)| {
             fill.limit.min(size.saturating_add(*corrected)).saturating_sub(fill.spent)
@@ -63,7 +72,7 @@ impl AdvancePart {
     }
 }
 
-/// The limit and spending of a quota's window, in whole tokens. The default has no room.
+/// The limit and spending of a quota's window, in whole tokens. The default value has no tokens left.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WindowFill {
     /// The quota's size, including corrections.
@@ -165,7 +174,7 @@ impl Advances {
         self.ending.range((time + Micros(1), BucketId([0; 16]))..).map(|(key, ())| *key)
     }
 
-    /// What the dataset `source` has counted under `label`.
+    /// The tokens that the dataset `source` has reported for the advance and quota sizes in `label`.
     pub(super) fn total(&self, label: &AdvanceLabel, source: UsageSource) -> i64 {
         let (parts, sizes) = (self.get(label.id()).into_iter().flat_map(|of| &of.parts), sizes(label));
         let mut totals = parts.filter(|part| part.sizes == sizes).flat_map(|part| &part.totals);
@@ -214,7 +223,8 @@ impl Advances {
         self.change(id, |advance| advance.label.quotas = quotas);
     }
 
-    /// Drops the advance's quotas that are not `open`. The remaining quotas then owe only what is `due`.
+    /// Carries an advance over when a window closes: drops its quotas whose windows are not `open`. The
+    /// remaining quotas then owe only the repayment that is `due`.
     pub(super) fn carry(&mut self, id: BucketId, open: &[bool], due: &Repayment) {
         fn kept<T: Clone>(all: &[T], open: &[bool]) -> Vec<T> {
             all.iter().zip(open).filter(|(_, is_open)| **is_open).map(|(of, _)| of.clone()).collect()

@@ -1,4 +1,11 @@
 //! The [`Pool`]'s simple accessors. Queries that take more work are in [`query`](super::query).
+//!
+//! A *ledger* records which region holds how much of one bucket's pool. *Raft time* is the monotonic time
+//! with which the leader stamps log entries. A *member* is a region's Raft node, or a *witness*, which only
+//! votes. An *epoch* numbers one daemon's use of its region's store, and grows when either of them restarts
+//! or loses state. A policy change has *settled* once all regions have acknowledged it and older leases have
+//! expired. In a *correction*, an operator sets how many tokens a bucket has left. A *reset* is a correction
+//! to the full limit.
 
 use super::Pool;
 use super::audit_trail::AuditTrail;
@@ -50,7 +57,8 @@ impl Pool {
         self.ledgers.buckets.get(&bucket)?.record(region)
     }
 
-    /// The incarnation that the lease in the region's [record](Self::record) lasts for, if it is tied to one.
+    /// The incarnation (unbroken stretch of the region's liveness) with which the lease in the region's
+    /// [record](Self::record) ends. `None` if the lease is not tied to one.
     #[must_use]
     pub fn record_incarnation(&self, bucket: BucketId, region: RegionId) -> Option<Incarnation> {
         self.record(bucket, region)?.tied_incarnation()
@@ -63,13 +71,13 @@ impl Pool {
         self.limits.corrections.get(bucket, reset)
     }
 
-    /// The Raft time of the newest accepted stamp.
+    /// The Raft time of the newest log entry that the pool has accepted.
     #[must_use]
     pub fn raft_time(&self) -> Micros {
         self.cluster.raft_time
     }
 
-    /// The term of the last entry.
+    /// The Raft term of the last applied log entry.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.cluster.term
@@ -89,8 +97,8 @@ impl Pool {
 
     /// The region's id, but only while `node` is its current Raft node id and the region is not removed.
     ///
-    /// A member that catches up replays entries in which an earlier incarnation of the region had a share.
-    /// The current incarnation must not use that share.
+    /// A member that catches up replays log entries from before its region was removed and added again. It
+    /// must not use the share of the limits that the region had then.
     #[must_use]
     pub fn region_of_node(&self, name: &str, node: u64) -> Option<RegionId> {
         let member = self.member(self.region(name)?)?;
@@ -147,7 +155,8 @@ impl Pool {
         &self.trail
     }
 
-    /// Whether the region has no share of some limit yet, but gets one when pending changes settle.
+    /// Whether the region has no reserve of some limit yet, but gets one when the pending policy changes
+    /// settle.
     #[must_use]
     pub fn awaits_reserve(&self, region: RegionId) -> bool {
         let later = |view: PolicyView<'_>| {
@@ -175,25 +184,28 @@ impl Pool {
         self.limits.policies.settles_at()
     }
 
-    /// The region's lease of a token bucket or of permits, if it still holds one in its store's present data.
+    /// The region's lease of a token bucket or of permits (concurrency slots). `None` if the lease has ended,
+    /// or the region's store has lost its data since.
     #[must_use]
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<&LeaseRecord> {
         self.cluster.lease_in(self.ledgers.buckets.get(&bucket)?, region)
     }
 
-    /// The sorted ids of the policies whose leases a region must resize before it acknowledges.
+    /// The sorted ids of the policies whose leases a region must resize before it acknowledges the pending
+    /// policy change.
     #[must_use]
     pub fn outdated_policies(&self) -> Vec<u32> {
         self.limits.policies.outdated()
     }
 
-    /// Whether the policy is a pooled limit on permits.
+    /// Whether the policy is a concurrency limit whose permits regions lease from a pool.
     #[must_use]
     pub fn leases_permits(&self, policy: u32) -> bool {
         self.limits.policies.policy(policy).is_some_and(|policy| policy.leases_permits())
     }
 
-    /// See [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
+    /// Whether a region's lease of this policy's permits ends as soon as its liveness deadline passes. See
+    /// [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
     #[must_use]
     pub fn ends_permits_with_liveness(&self, policy: u32) -> bool {
         self.limits.policies.policy(policy).is_some_and(|policy| policy.holds_permits_alone())
@@ -218,12 +230,12 @@ impl Pool {
         if self.leases_permits(policy) { CountKind::Permits.bucket_id(bucket, Micros::ZERO) } else { bucket }
     }
 
-    /// The newest reset of each bucket, if it is pending or was recently taken.
+    /// The newest reset of each bucket, while some region has yet to apply it and for a short time after.
     pub fn resets(&self) -> impl Iterator<Item = (BucketId, &Reset)> {
         self.ledgers.resets.iter()
     }
 
-    /// One bucket's entry in [`Self::resets`].
+    /// The newest reset of one bucket, as [`Self::resets`] lists it.
     #[must_use]
     pub fn reset(&self, bucket: &BucketId) -> Option<&Reset> {
         self.ledgers.resets.get(bucket)

@@ -1,4 +1,4 @@
-//! The audit trail: the last policy changes and bucket resets, each with who, when and why.
+//! The audit trail: the last policy changes and operators' resets of buckets, each with who, when and why.
 //!
 //! A change stores only what undoes it, so editing one of 10,000 policies stores one policy.
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// The most policy changes that the trail keeps.
 pub const CHANGES_KEPT: usize = 100;
-/// The most encoded bytes of these changes. The newest change is always kept.
+/// The most bytes that the trail's policy changes take when encoded. The newest change is always kept.
 const CHANGES_BYTES_MAX: usize = 8 * 1_024 * 1_024;
 /// The most resets that the trail keeps.
 const RESETS_KEPT: usize = 256;
@@ -21,11 +21,11 @@ const RESETS_KEPT: usize = 256;
 /// The audit trail. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditTrail {
-    /// The oldest version that can be rebuilt; 0 until all members support the trail.
+    /// The oldest policy version that can be rebuilt; 0 until all Raft nodes support the trail.
     oldest: u64,
     /// The recorded changes, oldest first, each with its encoded size.
     changes: VecDeque<(Arc<RecordedChange>, usize)>,
-    /// By reset number.
+    /// Operators' resets of buckets, by reset number.
     resets: BTreeMap<u64, Arc<ResetNote>>,
 }
 
@@ -39,6 +39,7 @@ pub struct RecordedChange {
     undo: Vec<UndoStep>,
 }
 
+/// One step in rebuilding the list of policies as it was before a change.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum UndoStep {
     /// The policies at these positions did not change.
@@ -155,10 +156,12 @@ fn undo_steps(before: &[Arc<Policy>], after: &[Arc<Policy>]) -> Vec<UndoStep> {
     steps
 }
 
+/// A copy of `note` with each text cut to `RESET_TEXT_MAX` bytes.
 pub(super) fn bounded(note: &ChangeNote) -> ChangeNote {
     ChangeNote { by: cut(&note.by), region: cut(&note.region), reason: cut(&note.reason), ..*note }
 }
 
+/// Cuts `text` to at most `RESET_TEXT_MAX` bytes, at a character boundary.
 pub(super) fn cut(text: &str) -> String {
     (0..=text.len().min(RESET_TEXT_MAX)).rev().find_map(|end| text.get(..end)).unwrap_or_default().to_owned()
 }

@@ -1,4 +1,9 @@
-//! What the pool has added to buckets so that their books balance. `query/statements.rs` has the equation.
+//! The tokens that the pool has added to quota buckets so that their *books* balance: a bucket's remaining
+//! tokens must equal its limit minus its reported usage. `query/statements.rs` has the equation.
+//!
+//! A *give-back* returns tokens that a quota has *withheld*: assumed spent after a data loss or a policy
+//! change. A *gap* is a time for which some usage may be missing. A *dataset* is the data of a region's store
+//! (its Redis) since that was last empty.
 
 use super::entry::RegionId;
 use super::usage::UsageSource;
@@ -8,23 +13,25 @@ use quorate_quota::customers::SharedMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets that one sweep drops.
+/// The most buckets of ended windows that one cleanup pass drops.
 const SWEEP_STEP: usize = 16_384;
 
-/// Empty below feature level 10. Clones are cheap.
+/// The adjustments that make each bucket's remaining tokens agree with its usage. Empty below feature
+/// level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Books {
     entries: SharedMap<BucketId, BookEntry>,
     /// The buckets of `entries`, ordered by the end of their windows.
     ending: SharedMap<(Micros, BucketId), ()>,
-    /// By policy id: the cluster time of an operator's last give-back, which accepts earlier gaps in usage.
+    /// By policy id: the cluster time at which an operator last gave withheld tokens back. With that, the
+    /// operator has accepted that earlier usage may be missing.
     gaps_accepted: BTreeMap<u32, Micros>,
     /// The unfinished give-backs, by policy id.
     pending: BTreeMap<u32, PendingGiveBack>,
 }
 
-/// The tokens that an unfinished give-back has added early to a policy's buckets. They are dropped when a
-/// give-back finishes.
+/// The tokens that a give-back has added to a policy's buckets so far, while it works through them over
+/// several log entries. They are dropped when a give-back finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PendingGiveBack {
     buckets: SharedMap<BucketId, Tokens>,
@@ -32,12 +39,14 @@ pub(super) struct PendingGiveBack {
     until: Micros,
 }
 
-/// What the books hold for one bucket.
+/// One bucket's adjustment, and the drifts that regions have reported for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct BookEntry {
     policy: u32,
+    /// The tokens added to the bucket's pool so that it agrees with the usage. May be negative.
     added: Tokens,
-    /// The last drift that each region has stated, with its dataset.
+    /// Each region's last reported drift, with its dataset. The drift is what its store has charged to the
+    /// bucket beyond the usage that it has counted.
     drifts: Vec<(UsageSource, Tokens)>,
 }
 
@@ -55,13 +64,14 @@ impl Books {
         self.entries.get(&bucket).map_or(Tokens::ZERO, |entry| entry.added)
     }
 
-    /// The drift: the tokens that the dataset `source` has taken from the bucket beyond the usage that it has
+    /// The drift: the tokens that the dataset `source` has charged to the bucket beyond the usage that it has
     /// counted.
     pub(super) fn drift(&self, bucket: BucketId, source: UsageSource) -> Tokens {
         let mut drifts = self.entries.get(&bucket).into_iter().flat_map(|entry| &entry.drifts);
         drifts.find(|(of, _)| *of == source).map_or(Tokens::ZERO, |(_, drift)| *drift)
     }
 
+    /// The cluster time of an operator's last give-back for the policy, which accepts earlier gaps in usage.
     pub(super) fn gaps_accepted_at(&self, policy: u32) -> Option<Micros> {
         self.gaps_accepted.get(&policy).copied()
     }
@@ -72,7 +82,8 @@ impl Books {
         }
     }
 
-    /// What a [`PendingGiveBack`] has added to the bucket. `None` if none has reached it.
+    /// The tokens that an unfinished give-back has added to the bucket. `None` if none has reached the bucket
+    /// yet.
     pub(super) fn pending(&self, policy: u32, bucket: BucketId) -> Option<Tokens> {
         self.pending.get(&policy)?.buckets.get(&bucket).copied()
     }
@@ -125,7 +136,7 @@ impl Books {
         self.pending.retain(|_, pending| now < pending.until);
     }
 
-    /// Drops the entries of all but the `selected` policies.
+    /// Drops all adjustments except those of the `selected` policies.
     pub(super) fn retain(&mut self, selected: impl Fn(u32) -> bool) {
         let stays = |bucket| self.entries.get(&bucket).is_some_and(|entry| selected(entry.policy));
         self.remove(self.ending.into_iter().map(|(key, ())| *key).filter(|key| !stays(key.1)).collect());

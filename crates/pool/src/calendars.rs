@@ -1,9 +1,12 @@
-//! Changes of a quota's time zone.
+//! Lets a quota change its time zone without granting any day's quota twice.
 //!
-//! The pool joins the two calendars with a [`ZoneChange`], which alters no window that has begun. A region
-//! that has not learnt of it by the first altered window goes on spending its reserve in the former zone's
-//! windows. That region is *late*. It gets no reserve in the new windows that stand for the same days, so
-//! each day still has one quota.
+//! The pool joins the old and the new zone's windows with a [`ZoneChange`], which alters no window that has
+//! begun. A region is *late* if it has not learnt of the change by the first altered window. It goes on
+//! spending its reserve in the old zone's windows. So it gets no reserve in the new windows that cover the
+//! same days.
+//!
+//! A *reserve* is the part of a bucket's limit that a region may spend without asking the pool. *Cluster
+//! time* is the wall-clock time that a majority of the regions' clocks has reached.
 
 use super::entry::{Ack, RegionId};
 use super::policies::Policies;
@@ -18,7 +21,8 @@ use std::sync::Arc;
 /// An upper bound on how far a region may be ahead of cluster time.
 const AHEAD_MAX: Micros = Micros::seconds(2);
 
-/// For each policy id and late region, the cluster time from which new windows have a reserve again.
+/// The regions that missed a change of a quota's time zone. Maps the policy id and region to the cluster time
+/// from which new windows give the region a reserve again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LateRegions(BTreeMap<(u32, RegionId), Micros>);
 
@@ -48,7 +52,7 @@ impl LateRegions {
         self.0.retain(|(id, _), _| *id != policy);
     }
 
-    /// Drops the entries that apply to no current window.
+    /// Forgets the late regions whose loss of reserve concerns no current window.
     pub(super) fn sweep(&mut self, policies: &Policies, cluster_time: Micros) {
         self.0.retain(|(id, _), until| {
             let policy = policies.slot(*id).and_then(|slot| slot.latest_policy());

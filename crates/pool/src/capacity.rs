@@ -1,4 +1,9 @@
-//! The capacity against which a ledger is balanced.
+//! The capacity of one bucket's pool: the rate and burst that all regions together may lease.
+//!
+//! A *reserve* is the part of a bucket's limit that a region may spend without asking the pool. A *ledger*
+//! records which region holds how much of one bucket's pool. A *layout* is the rule that divides a limit of
+//! any size into the regions' reserves and the pool. A *permit* is one slot of a concurrency limit. A region
+//! is *away* when it is overdue to renew its leases.
 
 use super::entry::RegionId;
 use super::ledger::Ledger;
@@ -15,10 +20,12 @@ use std::borrow::Cow;
 /// The rate and burst that one bucket's pool can lease, and the rules that apply to it.
 #[derive(Clone, Debug)]
 pub(super) struct PoolCapacity<'a> {
+    /// The bucket's policy, with all its versions that are still in use.
     pub(super) slot: &'a PolicySlot,
     pub(super) divided: DivisionRule,
     /// The start of a quota's window.
     pub(super) start: Option<Micros>,
+    /// How the bucket's limit is divided into the regions' reserves and the pool.
     pub(super) division: Cow<'a, Division>,
     pub(super) scale: Scale,
     /// The pool's rate before leases and loans. May be negative while a policy shrinks.
@@ -29,11 +36,12 @@ pub(super) struct PoolCapacity<'a> {
     pub(super) windowed: bool,
     /// The limit is on pooled permits.
     pub(super) permits: bool,
-    /// The window of a pooled sliding limit.
+    /// The window length, if the limit is a sliding window with a pool.
     pub(super) slides_over: Option<Micros>,
-    /// Reserve rate that regions lend on top of `rate`.
+    /// The refill rate that regions lend the pool from their reserves, on top of `rate`. Only logs of earlier
+    /// releases have such loans.
     pub(super) loans: BucketLoans<'a>,
-    /// The regions' liveness, which decides which leases are still valid.
+    /// The deadline until which each region's leases are valid.
     pub(super) liveness: &'a LivenessTable,
     pub(super) members: &'a Members,
     pub(super) feature_level: u32,
@@ -43,14 +51,14 @@ pub(super) struct PoolCapacity<'a> {
 /// again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KnownCapacity<'a> {
-    /// The start of a quota's window. The pool's clock may still be in the one before.
+    /// The start of a quota's window. By the pool's clock, the previous window may still be running.
     pub start: Option<Micros>,
     /// The division of the bucket's own limit, if it has one, and the burst of its pool.
     pub holdings: Option<(&'a Division, Tokens)>,
 }
 
 impl KnownCapacity<'_> {
-    /// A value with only the bucket's `window`, if it has one, and no holdings.
+    /// A value that knows only the bucket's `window`, if it has one, and leaves the pool to compute the rest.
     #[must_use]
     pub fn only(window: Option<Window>) -> Self {
         Self { start: window.map(|window| window.start), holdings: None }
@@ -60,9 +68,10 @@ impl KnownCapacity<'_> {
 /// How the regions stay within a bucket's limit while the limit changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DivisionRule {
-    /// Parts shrink at once, and grow when the [version](super::policies) has settled.
+    /// Reserves and pool shrink at once, and grow only when the [policy version](super::policies) has
+    /// settled.
     ByVersions,
-    /// A [layout](quorate_quota::policy::Layout) divides any size, so sizes change at once.
+    /// A [layout](quorate_quota::policy::Layout) divides a limit of any size, so a new size applies at once.
     ByLayout,
 }
 
@@ -71,28 +80,32 @@ impl PoolCapacity<'_> {
         self.divided == DivisionRule::ByLayout
     }
 
-    /// Whether leases are pure capacity, so that all free burst can be granted at once.
+    /// Whether leases hold only slots (of a concurrency or sliding limit) and no tokens that must refill. All
+    /// free burst can then be granted at once.
     pub(super) fn has_no_tokens(&self) -> bool {
         self.permits || self.slides_over.is_some()
     }
 
-    /// See [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
+    /// Whether a lease of permits ends as soon as its region's liveness deadline passes. See
+    /// [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
     pub(super) fn ends_permits_with_liveness(&self) -> bool {
         self.permits && self.slot.policy().is_some_and(|policy| policy.holds_permits_alone())
     }
 
-    /// See [`Policy::spares_away_regions`](quorate_quota::policy::Policy::spares_away_regions).
+    /// Whether other regions may use an unreachable region's part of the limit. See
+    /// [`Policy::spares_away_regions`](quorate_quota::policy::Policy::spares_away_regions).
     pub(super) fn spares_away_regions(&self) -> bool {
         self.slot.policy().is_some_and(|policy| policy.spares_away_regions())
     }
 
-    /// The Raft time from which the other regions may use what this one holds, unless it is heard first.
+    /// The Raft time from which the other regions may use `region`'s part of the limit, unless the pool hears
+    /// from `region` first. `None` if they may not.
     pub(super) fn away_from(&self, region: RegionId) -> Option<Micros> {
         self.spares_away_regions().then(|| self.liveness.presence.away_from(region))?
     }
 
-    /// Whether the pool ignores the lease of this region because the region is away. This never holds for a
-    /// quota, whose tokens may be spent, nor for permits, whose lease ends instead.
+    /// Whether the pool treats the region's lease as free, because the region is away (overdue to renew).
+    /// Never true for a quota, whose tokens may be spent, nor for permits, whose lease ends instead.
     pub(super) fn ignores_lease_of(&self, region: RegionId, raft_time: Micros) -> bool {
         !self.windowed && !self.permits && self.is_away(region, raft_time)
     }

@@ -1,8 +1,8 @@
-//! Raft time, with which the leader stamps entries.
+//! Raft time: the monotonic time that the leader writes into each log entry, as its *stamp*.
 //!
 //! The pool times a lease from its entry's stamp, on a clock that never runs fast. Leases need clocks of
-//! bounded *speed*, not synchronized clocks (Gray and Cheriton, 1989). A leader change can lose time but
-//! never gains any.
+//! bounded *speed*, not synchronized clocks (Gray and Cheriton, 1989). The clock stands still between two
+//! leaders, so it can fall behind real time but never gets ahead.
 
 use super::entry::Stamp;
 use quorate_quota::amount::{DRIFT_PPM, Micros};
@@ -11,8 +11,11 @@ use quorate_quota::amount::{DRIFT_PPM, Micros};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftClock {
     term: u64,
+    /// The Raft time at which the term began.
     base: Micros,
+    /// The leader's monotonic time at which the term began.
     anchor: Micros,
+    /// The Raft time of the latest stamp.
     last: Micros,
 }
 

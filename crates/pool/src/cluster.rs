@@ -1,4 +1,12 @@
 //! The pool's state that does not depend on any limit: the members, their stores' datasets, and time.
+//!
+//! A *member* is a region's Raft node, or a *witness*, which only votes. A *dataset* is the data of a
+//! region's store (its Redis) since that was last empty. An *epoch* numbers one daemon's use of its region's
+//! store, and grows when either of them restarts or loses state. *Cluster time* is the wall-clock time that a
+//! majority of the regions' clocks has reached. *Raft time* is the monotonic time with which the leader
+//! stamps log entries. A region's *liveness* is one deadline for all its leases, which the region keeps
+//! renewing. An *incarnation* is one unbroken stretch of liveness. The *feature level* numbers the set of log
+//! operations that all Raft nodes support.
 
 mod wire;
 
@@ -20,14 +28,16 @@ use serde::{Deserialize, Serialize};
 #[serde(remote = "Self")]
 pub struct Cluster {
     pub(super) members: Members,
-    /// Never decreases.
+    /// The Raft time of the newest accepted log entry. Never decreases.
     pub(super) raft_time: Micros,
     pub(super) term: u64,
     /// Never decreases, and is 0 until first raised. Read it through [`Self::feature_level()`].
     pub(super) feature_level: u32,
     pub(super) clocks: WallClocks,
+    /// How far the regions' clocks may be ahead of cluster time.
     pub(super) lead: ClockLead,
-    /// No incarnation outlasts its region's entry in `datasets`.
+    /// Each region's deadline for its leases. The leases end when the region's dataset in `datasets` is
+    /// replaced.
     pub(super) liveness: LivenessTable,
     pub(super) datasets: Datasets,
     pub(super) dataset_notes: DatasetNotes,
@@ -51,7 +61,7 @@ impl Cluster {
         self.members.find(name).is_some_and(|region| self.members.phase(region) != MemberPhase::Removed)
     }
 
-    /// The regions that may hold part of a limit.
+    /// The regions that may hold part of a limit: all members except witnesses and removed regions.
     pub(super) fn holders(&self) -> impl Iterator<Item = Member> {
         self.members.holders()
     }
@@ -90,12 +100,13 @@ impl Cluster {
         self.clocks.at(&self.members, raft_time.max(self.raft_time))
     }
 
-    /// The cluster time at the last entry.
+    /// The cluster time at the last applied log entry.
     pub(super) fn now(&self) -> Option<Micros> {
         self.time(self.raft_time)
     }
 
-    /// Like [`Self::time`], but as if it had never paused for clocks that were set back.
+    /// Like [`Self::time`], but it keeps advancing while cluster time pauses for wall clocks that have
+    /// stepped back.
     #[must_use]
     pub fn unpaused_time(&self, raft_time: Micros) -> Option<Micros> {
         self.clocks.unpaused_at(&self.members, raft_time.max(self.raft_time))
@@ -114,7 +125,8 @@ impl Cluster {
         self.now()
     }
 
-    /// Whether the pool needs this member's clock report to recover the time lost in the last election.
+    /// Whether the pool still needs this member to report its wall clock after the last election. Cluster
+    /// time stands still during an election, and these reports let it catch up.
     #[must_use]
     pub fn awaits_clock(&self, member: RegionId) -> bool {
         self.has_liveness_leases()
@@ -122,7 +134,7 @@ impl Cluster {
             && !self.lead.has_reported(member)
     }
 
-    /// The cluster time, or `None` while it may still lag by the time lost in an election.
+    /// The cluster time, or `None` until it has caught up after standing still during the last election.
     pub(super) fn caught_up_time(&self) -> Option<Micros> {
         self.agreed_time().filter(|_| !self.has_liveness_leases() || self.lead.has_caught_up(&self.members))
     }
@@ -137,14 +149,17 @@ impl Cluster {
         }
     }
 
-    /// The latest time at which a region may have used shares that it has given up, if that is known.
+    /// The latest cluster time that any region's own clock may have reached while it still used an older
+    /// policy version's shares. `None` until cluster time has caught up after an election.
     pub(super) fn furthest_time(&self) -> Option<Micros> {
         Some(self.caught_up_time()?.max(self.lead.acknowledged()))
     }
 }
 
-/// The stores' data.
+/// The regions' epochs, and the datasets in their stores.
 impl Cluster {
+    /// Begins a new epoch for the region if `join` names the current one, and withdraws its offer to a
+    /// standby.
     pub(super) fn join(&mut self, join: &Join, applied: &mut Applied) {
         if self.members.join(join.region, join.previous, join.nonce) {
             self.dataset_notes.offers.remove(&join.region);
@@ -152,6 +167,7 @@ impl Cluster {
         }
     }
 
+    /// Begins a new epoch for a standby daemon, if the region's member has offered it this dataset.
     pub(super) fn take_over(&mut self, &TakeOver { join, dataset_id }: &TakeOver, applied: &mut Applied) {
         if self.offered_dataset(join.region) == Some(dataset_id)
             && self.members.join(join.region, join.previous, join.nonce)
@@ -160,6 +176,7 @@ impl Cluster {
         }
     }
 
+    /// Lets the region's standby daemon take over its present dataset.
     pub(super) fn offer_dataset(&mut self, &OfferDataset { region, nonce }: &OfferDataset) {
         if let Some((dataset_id, _)) = self.dataset_of(region, nonce) {
             self.dataset_notes.offers.insert(region, dataset_id);
@@ -173,8 +190,8 @@ impl Cluster {
         (self.members.epoch(region).1 == nonce).then_some(named)
     }
 
-    /// The region's first epoch with its present dataset. `None` until it identifies that in its current
-    /// epoch.
+    /// The first epoch in which the region had its present dataset. `None` until the region has reported the
+    /// dataset's id in its current epoch.
     pub(super) fn dataset_first_epoch(&self, region: RegionId) -> Option<u64> {
         self.datasets.first_epoch_with_data(region, self.members.epoch(region).0)
     }
@@ -191,21 +208,22 @@ impl Cluster {
         self.datasets.dataset_id(region)
     }
 
-    /// The region's data, if its standby may [take it over](super::TakeOver).
+    /// The id of the region's dataset, if its standby daemon may [take it over](super::TakeOver).
     #[must_use]
     pub fn offered_dataset(&self, region: RegionId) -> Option<u64> {
         self.dataset_id(region)
             .filter(|dataset_id| self.dataset_notes.offers.get(&region) == Some(dataset_id))
     }
 
-    /// The windows that the region has reported its present dataset to lack.
+    /// The quota windows whose spending the region's present dataset has lost, as the region has reported
+    /// them.
     #[must_use]
     pub fn gaps(&self, region: RegionId) -> Option<Gaps> {
         let (dataset_id, gaps) = *self.dataset_notes.gaps.get(&region)?;
         (self.dataset_id(region) == Some(dataset_id)).then_some(gaps)
     }
 
-    /// The windows that the dataset with this id lacks, if it is the region's present dataset.
+    /// Like [`Self::gaps`], but only if `dataset_id` is the region's present dataset.
     #[must_use]
     pub fn gaps_of(&self, region: RegionId, dataset_id: u64) -> Option<Gaps> {
         self.gaps(region).filter(|_| self.dataset_id(region) == Some(dataset_id))
@@ -216,23 +234,26 @@ impl Cluster {
         self.datasets.dataset_id(region).filter(|_| self.members.phase(region) != MemberPhase::Removed)
     }
 
-    /// Whether the record is an allotment to the present dataset of a region that is not removed.
+    /// Whether the region can still spend the quota tokens in this lease record: it is not removed, and its
+    /// store has lost no data since the grant.
     pub(super) fn can_spend(&self, record: &LeaseRecord) -> bool {
         let since = self.live_dataset_id(record.region).and(self.datasets.first_epoch(record.region));
         since.is_some_and(|since| record.is_allotment_since(since))
     }
 
-    /// Whether the region serves, with a store that has seen all of the window that begins at `start`.
+    /// Whether the region can use its reserve in the quota window that begins at `start`: it is active, and
+    /// its store has lost none of that window's counts.
     pub(super) fn has_reserve(&self, region: RegionId, start: Micros) -> bool {
         self.members.phase(region) == MemberPhase::Active && !self.has_lost_window(region, start)
     }
 
-    /// Whether the region's store lacks a part of the window that begins at `start`.
+    /// Whether the region's store has lost counts of the quota window that begins at `start`.
     pub(super) fn has_lost_window(&self, region: RegionId, start: Micros) -> bool {
         self.lost_until(region, start).is_some()
     }
 
-    /// The cluster time until which the region's store lacks data, if the window at `start` began by then.
+    /// The cluster time up to which the region's store has lost its counts. `None` if the quota window that
+    /// begins at `start` is not affected.
     pub(super) fn lost_until(&self, region: RegionId, start: Micros) -> Option<Micros> {
         self.gaps(region).filter(|gaps| gaps.store_lacks(start))?.store
     }
@@ -240,13 +261,15 @@ impl Cluster {
 
 /// How long leases last.
 impl Cluster {
-    /// The deadline that the region's store may use, if the region is live and has renewed in `epoch`.
+    /// The deadline until which the region's store may use its leases. `None` unless the region has renewed
+    /// it in `epoch`, and it has not passed.
     #[must_use]
     pub fn liveness(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
         self.liveness.for_store(region, epoch)
     }
 
-    /// The Raft time at which a record's lease ends, unless its region renews it or its liveness.
+    /// The Raft time at which a record's lease ends, unless its region renews the lease or its own liveness
+    /// deadline.
     #[must_use]
     pub fn lease_end(&self, record: &LeaseRecord) -> Micros {
         let live_until = record.tied_incarnation().map(|own| self.liveness.deadline(record.region, own));
@@ -259,7 +282,8 @@ impl Cluster {
         self.liveness.former_until(region) > self.raft_time
     }
 
-    /// The Raft time at which the lease's kept part ends, if its region still has one.
+    /// The Raft time at which the lease's *kept part* ends: the part that a region may still use after its
+    /// liveness deadline. `None` if the region has no such part.
     #[must_use]
     pub fn kept_end(&self, record: &LeaseRecord) -> Option<Micros> {
         if !record.kept.is_any() || !self.held(record).is_any() {
@@ -268,7 +292,7 @@ impl Cluster {
         self.liveness.run_end(record.region)
     }
 
-    /// What the record's region can still renew or return of its lease.
+    /// The rate and burst of the record's lease that its region still holds, and so can renew or return.
     #[must_use]
     pub fn held(&self, record: &LeaseRecord) -> RateAndBurst {
         match record.tied_incarnation().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
@@ -279,24 +303,27 @@ impl Cluster {
         }
     }
 
+    /// The lease of region `me` in this ledger, unless it has ended or belongs to a lost dataset.
     pub(super) fn lease_in<'a>(&self, ledger: &'a Ledger, me: RegionId) -> Option<&'a LeaseRecord> {
         let since = self.dataset_first_epoch(me).unwrap_or(self.members.epoch(me).0);
         ledger.record(me).filter(|record| record.epoch >= since && self.held(record).is_any())
     }
 
-    /// The regions whose renewal of liveness is overdue at `raft_time`, although another region is heard.
+    /// The regions that are overdue at `raft_time` to renew their liveness, although another region still
+    /// renews its own.
     pub fn away(&self, raft_time: Micros) -> impl Iterator<Item = RegionId> {
         let holders = self.holders().map(|member| member.id);
         holders.filter(move |region| self.liveness.presence.is_away(*region, raft_time))
     }
 
-    /// How many times a region has come back after being away.
+    /// How many times any region has renewed or made a request again after being overdue.
     #[must_use]
     pub fn returns(&self) -> u64 {
         self.liveness.presence.returns()
     }
 
-    /// Whether the record is the kept part of a region that is not live, and so answers no claim.
+    /// Whether the record's region has missed its liveness deadline, and holds only the lease's kept part.
+    /// Such a region returns nothing when others ask.
     pub(super) fn is_silent(&self, record: &LeaseRecord) -> bool {
         record.kept.is_any() && self.liveness.incarnation(record.region).is_none()
     }

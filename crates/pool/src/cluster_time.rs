@@ -10,6 +10,9 @@
 //!
 //! Extrapolation undoes the deliberate 1% slowdown of Raft time. The remaining error is the leaders' clock
 //! drift: typically a few parts per million, and at most 1% by assumption.
+//!
+//! A *member* is a region's Raft node, or a *witness*, which only votes. *Raft time* is the monotonic time
+//! with which the leader stamps log entries.
 
 use super::entry::RegionId;
 use super::members::{MemberPhase, Members};
@@ -22,7 +25,7 @@ use std::collections::BTreeSet;
 /// The members' clock reports and the cluster time derived from them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WallClocks {
-    /// Indexed by region id.
+    /// Each member's latest clock report, indexed by region id.
     readings: Vec<Option<ClockSample>>,
     /// The highest cluster time so far, or `None` until a majority has reported.
     reached: Option<Micros>,
@@ -93,14 +96,14 @@ impl WallClocks {
         clocks.get(nth).copied()
     }
 
-    /// The cluster time as if it had never paused for clocks that were set back. Differences measure elapsed
-    /// time, such as the age of a window's buckets.
+    /// Like cluster time, but it keeps advancing while that pauses for wall clocks that have stepped back.
+    /// Use it to measure elapsed time, such as the age of a window's buckets.
     pub(super) fn unpaused_at(&self, members: &Members, raft_time: Micros) -> Option<Micros> {
         self.reached?;
         Some(self.unpaused.at(raft_time).max(self.at(members, raft_time)?))
     }
 
-    /// Makes the cluster time at `raft_time` the new lower bound.
+    /// Records the cluster time at `raft_time`, so that later readings never fall below it.
     pub(super) fn advance(&mut self, members: &Members, raft_time: Micros) {
         if self.readings.is_empty() {
             return;
@@ -114,8 +117,8 @@ impl WallClocks {
     }
 }
 
-/// How far regions may be ahead of cluster time. A region that hears of no leader runs on by its own clock,
-/// while cluster time lags after an election and pauses for clocks that were set back.
+/// How far regions' clocks may be ahead of cluster time. A region without a leader runs on by its own clock.
+/// Cluster time instead lags after an election, and pauses when wall clocks step back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClockLead {
     /// The latest time that any region had reached when it acknowledged a policy version.
@@ -133,7 +136,8 @@ impl ClockLead {
         self.reported.insert(region);
     }
 
-    /// Forgets who has reported a clock. Call this when Raft time has lost time, which earlier reports miss.
+    /// Forgets which members have reported their clocks. Call this when Raft time has stood still, as in an
+    /// election: extrapolating the earlier reports then gives too early a time.
     pub(super) fn forget_reports(&mut self) {
         self.reported.clear();
     }
@@ -142,12 +146,14 @@ impl ClockLead {
         self.reported.contains(&region)
     }
 
-    /// Whether cluster time has made up for the last election. Only that covers a region that has restarted
-    /// or died, and so cannot say how far it had got.
+    /// Whether a majority has reported its clocks since the last election, so that cluster time no longer
+    /// lags. Only then does it bound the clock of a region that has restarted or died, and cannot report its
+    /// own.
     pub(super) fn has_caught_up(&self, members: &Members) -> bool {
         present(members).filter(|member| self.has_reported(*member)).count() >= majority(members)
     }
 
+    /// The latest cluster time that any region had reached when it acknowledged a policy version.
     pub(super) fn acknowledged(&self) -> Micros {
         self.acknowledged
     }

@@ -1,7 +1,7 @@
 //! Compresses a large change of policies, so that it fits one log entry and stays atomic.
 //!
-//! A gateway repeats long route names in each limit. Larger entries are no alternative: one that cannot reach
-//! a majority within an append's timeout would block the log.
+//! The policies imported from a gateway repeat long route names in each limit. Allowing larger log entries
+//! would not do: an entry that cannot reach a majority within an append's timeout blocks the log.
 
 use super::entry::Op;
 use miniz_oxide::deflate::compress_to_vec;
@@ -9,7 +9,8 @@ use miniz_oxide::inflate::decompress_to_vec_with_limit;
 
 /// Operations up to this size are not compressed.
 const PLAIN_BYTES_MAX: usize = 64 * 1_024;
-/// The largest operation before compression. All members must agree on it, so it belongs to a feature level.
+/// The most bytes of an operation before compression. All Raft nodes must agree on this, so changing it needs
+/// a new feature level.
 const EXPANDED_BYTES_MAX: usize = 16 * 1_024 * 1_024;
 const DEFLATE_LEVEL: u8 = 6;
 

@@ -1,4 +1,5 @@
-//! The state that corrections leave behind. `apply/corrections.rs` explains and applies them.
+//! The pool's record of *corrections*, in which an operator sets how many tokens a bucket has left.
+//! `apply/corrections.rs` explains and applies them.
 
 use super::resets::{Reset, Resets};
 use quorate_quota::amount::{Micros, Tokens};
@@ -6,22 +7,22 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Marks a bucket's newest [`Reset`] as a correction. Its amounts are then target levels instead of tokens to
-/// add.
+/// Marks a bucket's newest [`Reset`] as a correction. The reset's amount for each region is then the level to
+/// set its bucket to, instead of tokens to add.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Correction {
-    /// The [`Reset::number`] that this belongs to.
+    /// The [`Reset::number`] of the reset that carries this correction.
     pub(super) number: u64,
     /// The start of the window, for a quota.
     pub start: Option<Micros>,
-    /// The target across all regions. `None` means the full limit.
+    /// The tokens that the bucket should have left in all regions together. `None` means the full limit.
     pub left: Option<Tokens>,
 }
 
 /// Each bucket's newest correction, and what corrections have added to running windows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Corrections {
-    /// The signed adjustment to each corrected window's total.
+    /// For each corrected quota bucket: the tokens added to its window's total. May be negative.
     added: BTreeMap<BucketId, Tokens>,
     newest: BTreeMap<BucketId, Correction>,
 }
@@ -35,12 +36,13 @@ impl Corrections {
         *self.added.entry(bucket).or_default() += more;
     }
 
-    /// Whether the window has an adjustment. If so, its ledger must stay until the window ends.
+    /// Whether a correction has changed the total of this bucket's window. If so, its ledger must stay until
+    /// the window ends.
     pub(super) fn has_adjusted(&self, bucket: &BucketId) -> bool {
         self.added.contains_key(bucket)
     }
 
-    /// The buckets with an adjustment.
+    /// The buckets whose window total a correction has changed.
     pub(super) fn adjusted(&self) -> impl Iterator<Item = BucketId> {
         self.added.keys().copied()
     }
@@ -50,7 +52,7 @@ impl Corrections {
         self.newest.get(bucket).filter(|correction| correction.number == reset.number)
     }
 
-    /// Drops the adjustment of an evicted ledger.
+    /// Forgets what corrections have added to a bucket. Call this when its ledger is evicted.
     pub(super) fn forget(&mut self, bucket: &BucketId) {
         self.added.remove(bucket);
     }

@@ -6,6 +6,9 @@
 //!
 //! Each change of a balance goes into the month in which the pool hears of it, so an ended month never
 //! changes. Months are those of UTC, and amounts are whole tokens.
+//!
+//! A *top-up* adds credit to a balance, and is *dated* if it expires. An *account* holds the statements of
+//! one balance.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -16,19 +19,21 @@ use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most months of one balance, with the running one.
+/// The most monthly statements that are kept for one balance, including the current month's.
 pub const MONTHS_KEPT: usize = 25;
 const MONTH: Period = Period::Calendar(Unit::Month);
 
-/// Empty below feature level 11. Clones are cheap.
+/// The monthly statements of all prepaid balances. Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreditStatements {
     accounts: SharedMap<(CustomerId, BucketId), CreditAccount>,
-    /// Whether every balance that predates the statements has an account. A new account then opens at 0.
+    /// Whether every balance that is older than this feature has been given an account. Any further account
+    /// is then for a new balance, and opens at 0.
     pub(super) knows_all: bool,
-    /// The version of the policies whose starting credits the last walk over all customers has booked.
+    /// The policy version whose starting credits the last scan of all customers has entered in the
+    /// statements.
     pub(super) version: u64,
-    /// `Some` during a walk over all customers, with the last customer visited.
+    /// `Some` while all customers are being scanned, with the last customer visited.
     pub(super) walk: Option<Option<CustomerId>>,
 }
 
@@ -38,9 +43,9 @@ pub struct CreditAccount {
     pub policy: Arc<str>,
     /// The customer's name, which its statements keep when it is removed.
     pub customer: Arc<str>,
-    /// The start of the account's first month, and its balance then.
+    /// The month in which the statements begin, as its start time, and the opening balance of that month.
     opening: (Micros, i64),
-    /// The months with a change, by their starts.
+    /// The movements of each month in which the balance has changed, by the month's start time.
     months: Vec<(Micros, Movements)>,
     /// The balance's totals at its last change.
     totals: CreditTotals,
@@ -49,20 +54,20 @@ pub struct CreditAccount {
 /// What has changed a balance in one month. A refund makes a later month's spending smaller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Movements {
-    /// Top-ups without a date.
+    /// Top-ups that never expire.
     pub bought: i64,
-    /// Top-ups with a date, starting credit, and corrections upwards.
+    /// Top-ups that expire, starting credit, and operators' corrections that raised the balance.
     pub granted: i64,
-    /// Negative top-ups, and corrections downwards.
+    /// Top-ups that were taken back, and operators' corrections that lowered the balance.
     pub taken_back: i64,
-    /// Settled usage.
+    /// Usage whose cost is final, that is, without open estimates.
     pub spent: i64,
-    /// The part of `spent` that top-ups with a date have paid.
+    /// The part of `spent` that expiring top-ups have paid.
     pub spent_dated: i64,
     pub expired: i64,
 }
 
-/// A balance in one month.
+/// One month's statement of a prepaid balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CreditMonth {
     pub month: Window,
@@ -78,7 +83,7 @@ pub(super) struct CreditTotals {
     pub(super) given: i64,
     pub(super) spent: i64,
     pub(super) expired: i64,
-    /// What is left of the top-ups whose dates are still to come.
+    /// The unspent credit of the expiring top-ups that have not expired yet.
     pub(super) dated: i64,
 }
 
@@ -94,7 +99,8 @@ fn add(sum: &mut i64, more: i64) {
 }
 
 impl Movements {
-    /// The movements that lead from the totals `before` to `after`. The payment is one of their causes.
+    /// The movements that lead from the totals `before` to `after`. They include the top-up in the last
+    /// argument.
     fn between(
         before: CreditTotals,
         after: CreditTotals,
@@ -123,6 +129,7 @@ impl Movements {
         add(&mut self.expired, more.expired);
     }
 
+    /// The closing balance that these movements leave of an `opening` balance.
     fn applied_to(self, opening: i64) -> i64 {
         let gone = [self.taken_back, self.spent, self.expired].map(i64::saturating_neg);
         [self.bought, self.granted].into_iter().chain(gone).fold(opening, i64::saturating_add)
@@ -179,13 +186,13 @@ impl CreditStatements {
         }
     }
 
-    /// What a bucket had been [given](CreditTotals::given) at its last change.
+    /// All credit that a bucket had been [given](CreditTotals::given) when its balance last changed.
     pub(super) fn given(&self, bucket: BucketId) -> i64 {
         self.accounts.get(&key(bucket)).map_or(0, |account| account.totals.given)
     }
 
-    /// Books what has brought a `policy`'s bucket to these `totals`, at cluster time `now`. The name of its
-    /// `customer` is empty if the pool does not know the customer.
+    /// Enters the change to these new `totals` of a `policy`'s bucket in the statement for cluster time
+    /// `now`. The name of its `customer` is empty if the pool does not know the customer.
     pub(super) fn update(
         &mut self,
         (policy, bucket): (&Arc<str>, BucketId),
@@ -217,7 +224,8 @@ impl CreditStatements {
         }
     }
 
-    /// Moves what a wrong clock has booked in later months into the one at cluster time `now`.
+    /// Moves the movements of future months, which a wrong clock has caused, into the month of cluster time
+    /// `now`.
     pub(super) fn set_back(&mut self, now: Micros) {
         let (month, all) = (MONTH.window_at(now).start, self.accounts.clone());
         for (key, account) in &all {

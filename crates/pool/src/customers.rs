@@ -1,4 +1,8 @@
-//! The table of customers, with its top-up ids, audit events and expiry of old entries.
+//! The table of registered customers, with the ids of their top-ups and an audit trail of their changes.
+//!
+//! A *top-up* adds tokens to a customer's quota or credit. A *restart* ends a customer's running quota
+//! windows and starts new ones. An *anchor* is the time from which a customer's own quota windows are
+//! counted. A *bridged* window leads from an old anchor to a new one.
 //!
 //! A bucket's id ends in a hash of its customer's name, so no lease request has to carry a limit. The ids
 //! under one `customer_key` cannot be derived from those under another, which is why a new key starts new
@@ -23,16 +27,16 @@ use std::sync::Arc;
 pub const CUSTOMERS_MAX: usize = 2_000_000;
 /// The most top-ups and restarts whose ids are remembered.
 pub const TOP_UPS_MAX: usize = 1_000_000;
-/// The most buckets with the quota of a limit override.
+/// The most buckets whose quota a request's limit override has set.
 pub const OVERRIDES_MAX: usize = 1_000_000;
 /// A top-up's id is remembered until its window ends or for [`LONGEST_WINDOW`], and for this long after.
 const TOP_UP_MEMORY: Micros = Micros::seconds(40 * 86_400);
 const LONGEST_WINDOW: Micros = Micros::seconds(366 * 86_400);
-/// The most changes in the audit trail.
+/// The most changes of customers that the audit trail keeps.
 const EVENTS_KEPT: usize = 1_000;
-/// A bucket's adjustment is kept for this long after its window ends.
+/// A bucket's top-ups and limit override are kept for this long after its window ends.
 const ADJUSTMENT_MEMORY: Micros = Micros::seconds(60);
-/// The most entries that one sweep drops.
+/// The most expired ids, adjustments and bridged windows that one cleanup pass drops.
 const SWEEP_STEP: usize = 4_096;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,17 +44,19 @@ pub(super) struct CustomerTable {
     customer_map: Customers,
     /// How many customers have each plan.
     subscribers: BTreeMap<Arc<str>, u64>,
-    /// How many customers have windows of their own.
+    /// How many customers' quota windows follow an anchor of their own instead of the calendar.
     anchored: u64,
     /// Counts the changes that may have lowered a limit.
     reductions: u64,
     /// The amount of each top-up, by a hash of its bucket and id: see [`TopUpKind::signed`]. A restart has 0.
     top_ups: SharedMap<BucketId, u64>,
-    /// The entries that will expire, ordered by the cluster time from which they are dropped.
+    /// Everything in this table that expires, ordered by the cluster time from which it is dropped.
     expiring: SharedMap<(Micros, Expiring), ()>,
     events: VecDeque<Arc<CustomerEvent>>,
 }
 
+/// Something that the customer table drops after a time: a customer's bridged windows, a top-up's or
+/// restart's id, or a bucket's top-ups and limit override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 enum Expiring {
     Bridges(CustomerId),
@@ -58,10 +64,10 @@ enum Expiring {
     Adjustment(BucketId),
 }
 
-/// An entry of the audit trail.
+/// One change of customers, as the audit trail records it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerEvent {
-    /// The customers' revision after this event.
+    /// The revision number of the customer table after this event.
     pub revision: u64,
     /// The name of the first of the customers that changed together. `count` says how many there were.
     pub customer: String,
@@ -87,7 +93,7 @@ pub enum CustomerEventKind {
     Restarted {
         id: String,
     },
-    /// The `amount` is negative if it was taken back.
+    /// A top-up of credit that expires. The `amount` is negative if it was taken back.
     DatedTopUp {
         policy: Arc<str>,
         amount: i64,
@@ -119,6 +125,7 @@ impl CustomerTable {
         &self.customer_map
     }
 
+    /// How many changes so far may have lowered a customer's limit.
     pub(super) fn reductions(&self) -> u64 {
         self.reductions
     }
@@ -128,6 +135,7 @@ impl CustomerTable {
         &self.subscribers
     }
 
+    /// Whether any customer's quota windows follow an anchor of its own.
     pub(super) fn has_anchors(&self) -> bool {
         self.anchored > 0
     }
@@ -151,7 +159,8 @@ impl CustomerTable {
         self.reductions = self.reductions.saturating_add(1);
     }
 
-    /// Replaces the customer's entry, or drops it if it has neither terms nor bridged windows.
+    /// Stores the customer. Drops it instead if it is no longer registered and no change of anchor still
+    /// affects its windows.
     pub(super) fn put(&mut self, customer: Customer) {
         let id = CustomerId::of(&customer.name);
         if let Some(before) = self.customer_map.get(id).cloned() {
@@ -168,7 +177,8 @@ impl CustomerTable {
         }
     }
 
-    /// Drops the customer's entry, top-ups and events. The hashes of its ids stay, so no retry pays twice.
+    /// Drops the customer with its top-ups and audit events. The hashes of its top-up ids stay, so a retried
+    /// top-up is not applied twice.
     pub(super) fn erase(&mut self, id: CustomerId) {
         if let Some(before) = self.customer_map.get(id).cloned() {
             self.count(&before, -1);
@@ -178,6 +188,7 @@ impl CustomerTable {
         self.note_reduction();
     }
 
+    /// Adds a customer to the counts of plans and anchors (`more` is 1), or removes it from them (-1).
     fn count(&mut self, customer: &Customer, more: i64) {
         if let Some(until) = customer.bridged_until().filter(|_| more < 0) {
             self.expiring.remove_cow(&(until, Expiring::Bridges(CustomerId::of(&customer.name))));
@@ -194,6 +205,7 @@ impl CustomerTable {
         }
     }
 
+    /// Records a starting credit that its `keeper` retains, although the policy or plan now offers less.
     pub(super) fn keep_credit(&mut self, policy: &Arc<str>, keeper: CreditOwner, credit: u64) {
         self.customer_map.change(EntryChange::Credit(Arc::clone(policy), keeper, credit));
     }
@@ -207,6 +219,8 @@ impl CustomerTable {
         self.remembers(restart_receipt(restart), 0)
     }
 
+    /// Whether the top-up or restart with this id hash was made before. Fails if it had another amount, or if
+    /// no further id fits.
     fn remembers(&self, receipt: BucketId, amount: u64) -> Result<bool, CustomerRefusal> {
         match self.top_ups.get(&receipt).filter(|_| !planted(Bug::TopUpRepeated)) {
             Some(known) if *known == amount => Ok(true),
@@ -251,7 +265,7 @@ impl CustomerTable {
         self.customer_map.change(EntryChange::Bucket(bucket, Some(adjustment)));
     }
 
-    /// See [`Customer::set_back`].
+    /// Adjusts customers' bridged windows when cluster time is set back to `now`. See [`Customer::set_back`].
     pub(super) fn set_back(&mut self, now: Micros) {
         let bridged = self.expiring.into_iter().filter_map(|((_, expiring), ())| match expiring {
             Expiring::Bridges(id) => self.customer_map.get(*id)?.set_back(now),
@@ -262,8 +276,8 @@ impl CustomerTable {
         }
     }
 
-    /// Drops some of what has expired by cluster time `now`. Dropping those entries changes no quota and no
-    /// window.
+    /// Drops some of the ids, adjustments and bridged windows that have expired by cluster time `now`. That
+    /// changes no quota and no window.
     pub(super) fn sweep(&mut self, now: Micros) {
         let expired = self.expiring.into_iter().map(|(key, ())| *key).take_while(|(at, _)| *at <= now);
         for key in expired.take(SWEEP_STEP).collect::<Vec<_>>() {
@@ -280,6 +294,7 @@ impl CustomerTable {
     }
 }
 
+/// A hash of the top-up's bucket and id, by which a repeat is recognized.
 fn receipt(top_up: &TopUp) -> BucketId {
     bucket_id("top-up", [(&*top_up.name.to_string(), &*top_up.id)])
 }
@@ -288,7 +303,8 @@ fn restart_receipt(restart: &Restart) -> BucketId {
     bucket_id("restart", [(&*restart.customer, &*restart.id)])
 }
 
-/// From snapshot format 11 on, the customers are followed by the starting credits that they keep.
+/// Serializes the customer table followed by the starting credits that customers keep, as snapshots do from
+/// format 11 on.
 pub(super) mod with_credits {
     use super::CustomerTable;
     use serde::{Deserialize, Deserializer, Serialize as _, Serializer};

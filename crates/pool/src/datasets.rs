@@ -1,4 +1,8 @@
 //! Tracks data loss in the regions' stores, which decides whether leases and allotments survive a new epoch.
+//!
+//! A *dataset* is the data of a region's store (its Redis) since that was last empty. An *epoch* numbers one
+//! daemon's use of its region's store, and grows when either of them restarts or loses state. An *allotment*
+//! is a region's lease of a quota's tokens.
 
 use super::entry::{Gaps, NameDataset, RegionId};
 use quorate_bugs::{Bug, planted};
@@ -9,6 +13,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Datasets(BTreeMap<RegionId, NamedDataset>);
 
+/// A dataset's id, and the epochs in which its region has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct NamedDataset {
     dataset_id: u64,
@@ -32,8 +37,8 @@ impl Datasets {
         !is_same
     }
 
-    /// The region's first epoch with the dataset that it has in `epoch`. `None` until the region has named
-    /// its dataset in `epoch`.
+    /// The first epoch in which the region had the dataset that it has in `epoch`. `None` until the region
+    /// has reported its dataset's id in `epoch`.
     pub(super) fn first_epoch_with_data(&self, region: RegionId, epoch: u64) -> Option<u64> {
         self.0
             .get(&region)
@@ -41,7 +46,7 @@ impl Datasets {
             .map(|identity| identity.first_epoch)
     }
 
-    /// The first epoch with the data that the region has named last.
+    /// The first epoch in which the region had the dataset that it reported last.
     pub(super) fn first_epoch(&self, region: RegionId) -> Option<u64> {
         self.0.get(&region).map(|identity| identity.first_epoch)
     }
@@ -51,8 +56,8 @@ impl Datasets {
     }
 }
 
-/// What the regions have reported about their datasets: the windows that each lacks, and which are on offer
-/// to a standby. Each entry has the dataset's id.
+/// What the regions have reported about their datasets: which quota windows each has lost, and whether a
+/// standby daemon may take it over. Each value has the dataset's id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DatasetNotes {
     pub(super) gaps: BTreeMap<RegionId, (u64, Gaps)>,

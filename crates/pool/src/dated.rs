@@ -1,8 +1,9 @@
-//! The dated parts of one balance of prepaid credit, and which of them has paid for its usage.
+//! Prepaid credit that expires. A *dated part* of a balance is all its top-ups with the same expiry date.
+//! This module tracks which parts have paid for the balance's usage.
 //!
-//! The balance is one bucket, and regions know nothing of its parts. The pool derives them from the settled
-//! usage: new usage is taken from the part that expires first, and refunds return to the parts that paid
-//! last. All amounts are in whole tokens.
+//! The balance is one bucket, and regions know nothing of its parts. The pool derives them from the usage
+//! whose cost is final: new usage is taken from the part that expires first, and refunds return to the parts
+//! that paid last. All amounts are in whole tokens.
 
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// The most future expiry dates of one balance. As many past dates are remembered.
 pub const DATES_MAX: usize = 16;
-/// The most payments that a refund can undo. Older ones go back to the credit without a date.
+/// The most payments from parts that are remembered for refunds. A refund of an older one goes to the credit
+/// that never expires.
 const PAYMENTS_MAX: usize = 64;
 
 /// The top-ups of a balance that share one expiry date.
@@ -26,13 +28,14 @@ pub struct DatedPart {
     pub stage: ExpiryStage,
 }
 
-/// How far the expiry of a part has come.
+/// The stages through which a part of the credit passes as it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ExpiryStage {
     Valid,
     /// The part has expired, and still pays for earlier usage that regions have yet to report.
     Counting,
-    /// Until this cluster time, requests from before the expiry date may still be settled.
+    /// The part has expired. Until this cluster time, it still pays the final cost of requests that were
+    /// estimated before the expiry date.
     Settling(Micros),
     Final,
 }
@@ -44,16 +47,17 @@ impl DatedPart {
     }
 }
 
+/// The expiring parts of one prepaid balance, and what each has paid.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatedCredit {
-    /// See [`PolicyView::id`](crate::PolicyView::id).
+    /// The [id](crate::PolicyView::id) of the credit's policy.
     pub policy: u32,
     /// The balance's usage that has been charged to the parts so far.
     used: i64,
     /// Sorted by expiry date.
     pub(super) parts: Vec<DatedPart>,
-    /// The dates of the parts that have paid, each with its tokens, the last payment last. `None` is the
-    /// credit without a date.
+    /// Which parts have paid, oldest payment first: each part's expiry date and the tokens. `None` stands for
+    /// the credit that never expires.
     payments: Vec<(Option<Micros>, i64)>,
     /// The expired tokens of the old parts that have been dropped from `parts`.
     forgotten: i64,
@@ -68,12 +72,12 @@ impl DatedCredit {
         Self { policy, ..Self::default() }
     }
 
-    /// The parts whose dates are still to come, the first to expire first.
+    /// The parts that have not expired yet, the first to expire first.
     pub fn valid(&self) -> impl Iterator<Item = &DatedPart> {
         self.parts.iter().filter(|part| part.stage == ExpiryStage::Valid)
     }
 
-    /// The last parts whose dates have passed, the oldest first.
+    /// The most recently expired parts, the oldest first.
     pub fn past(&self) -> impl DoubleEndedIterator<Item = &DatedPart> {
         self.parts.iter().filter(|part| part.stage != ExpiryStage::Valid)
     }
@@ -84,7 +88,8 @@ impl DatedCredit {
         self.forgotten.saturating_add(unspent(self.past()))
     }
 
-    /// How much of a debt the parts that have just expired will pay.
+    /// The unspent tokens of the parts whose expiry is not final yet. They still pay for a debt of the
+    /// balance.
     #[must_use]
     pub fn cover(&self) -> i64 {
         unspent(self.parts.iter().filter(|part| part.is_closing()))
@@ -99,8 +104,8 @@ impl DatedCredit {
         self.parts.iter_mut().find(|part| part.expires == expires)
     }
 
-    /// Charges or refunds the parts so that their usage becomes `used`. The reporting region had earlier
-    /// reported all that it spent before the cluster time `counted_until`.
+    /// Charges or refunds the parts so that their total usage becomes `used`. Before this report, its region
+    /// had reported all spending up to the cluster time `counted_until`.
     pub(super) fn apply_usage(&mut self, used: i64, counted_until: Micros) {
         let more = used.saturating_sub(std::mem::replace(&mut self.used, used));
         if !self.is_open() {
@@ -118,8 +123,9 @@ impl DatedCredit {
         }
     }
 
-    /// Charges the parts up to `tokens` of the new usage `used`, as the final cost of estimates from cluster
-    /// time `at`. The parts that were valid then pay, even if they have expired since.
+    /// Charges the parts for the final cost of requests that were estimated at cluster time `at`: up to
+    /// `tokens` of the increase to `used`. The parts that were valid at that time pay, even if they have
+    /// expired since.
     pub(super) fn apply_estimates(&mut self, used: i64, (at, tokens): (Micros, i64)) {
         let more = used.saturating_sub(self.used).min(tokens);
         if more > 0 && self.is_open() {
@@ -131,8 +137,9 @@ impl DatedCredit {
         }
     }
 
-    /// Reduces the unexpired parts until they fit within the balance, whose size would be `size` if nothing
-    /// had expired. They thus pay for a debt, and for a take-back that exceeds the undated credit.
+    /// Reduces the unexpired parts until they add up to no more than the balance. They thus pay for a debt,
+    /// and for a take-back that exceeds the non-expiring credit. `size` is all credit given, before usage and
+    /// expiry.
     pub(super) fn fit(&mut self, size: i64) {
         let excess = unspent(self.valid()).saturating_sub(self.balance(size).max(0));
         self.spend(excess, |part| part.stage == ExpiryStage::Valid);
@@ -147,7 +154,7 @@ impl DatedCredit {
         size.saturating_sub(self.expired()).saturating_sub(self.used)
     }
 
-    /// Whether a top-up with this date would fit.
+    /// Whether a top-up with this expiry date stays within `DATES_MAX` different dates.
     pub(super) fn has_room(&self, expires: Micros) -> bool {
         self.valid().count() < DATES_MAX || self.valid().any(|part| part.expires == expires)
     }
@@ -163,7 +170,8 @@ impl DatedCredit {
         self.resize(expires, amount);
     }
 
-    /// Takes `amount` back from the part that `expires` then. The other parts pay what it had already spent.
+    /// Takes `amount` back from the part with the date `expires`. If that part has already spent some of the
+    /// amount, the other parts pay for it.
     pub(super) fn take_back(&mut self, expires: Micros, amount: i64) {
         let spent = self.resize(expires, amount.saturating_neg());
         self.spend(spent, |part| part.stage == ExpiryStage::Valid);

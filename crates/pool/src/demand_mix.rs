@@ -1,8 +1,9 @@
-//! A region's demand on a shared bucket by class and tenant, and the fair shares of these across regions.
+//! Divides an overloaded bucket's rate fairly among priority classes, tenants and regions. A region's *mix*
+//! says how its demand divides among classes and tenants.
 //!
 //! Classes are served in their order. Within a class, tenants get max-min fair shares of what is left, by
 //! their demand in all regions together. A tenant's share goes to the regions in proportion to its demand
-//! there. All of this is advice to the allocator: a wrong mix costs fairness, never the bound.
+//! there. All of this is only advice: a wrong mix costs fairness, but never lets regions exceed the limit.
 
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction, Sharer};
@@ -10,20 +11,23 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most parts of one mix.
+/// The most groups of class and tenants that one region's demand is divided into.
 pub const MIX_PARTS_MAX: usize = 64;
 
-/// The demand on a shared bucket since the lease loop last sampled it.
+/// A region's demand on a bucket that several classes or tenants share, since the background task that takes
+/// leases last sampled it.
 #[derive(Clone, Debug, Default)]
 pub struct ShareSample {
     /// The demand of each class, indexed by its rank.
     pub classes: Vec<ClassSample>,
-    /// The lowest floor, in tokens, that a request which did not fit had to leave in the store.
+    /// Low-priority requests must leave some tokens in the bucket. This is the lowest such floor among the
+    /// requests that did not fit.
     pub kept_back: Option<Tokens>,
     /// The recent demand by class and tenant.
     pub parts: Arc<[DemandMixPart]>,
 }
 
+/// The total cost of one priority class's requests since the last sample, and the largest single cost.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClassSample {
     pub cost: Tokens,
@@ -34,6 +38,7 @@ pub struct ClassSample {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DemandMix(Arc<[DemandMixPart]>);
 
+/// The share of a region's demand that comes from some tenants in one priority class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DemandMixPart {
     pub class: Class,
@@ -50,7 +55,8 @@ pub enum Tenants {
     Several(u32),
 }
 
-/// A region's demand on a bucket. Without a mix, it is that of one live tenant.
+/// A region's demand on a bucket. Without a mix, it counts as that of one tenant in the highest priority
+/// class.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RegionDemand<'a> {
     pub rate: Rate,
@@ -98,7 +104,8 @@ impl RegionDemand<'_> {
         parts.iter().map(of).chain(plain).filter(|(.., rate)| rate.is_positive())
     }
 
-    /// For each tenant that calls here and in these `others`, the part of its demand that is here.
+    /// For each tenant that calls both this region and the `others`: the fraction of its demand that comes to
+    /// this region.
     #[must_use]
     pub fn parts_here(self, others: &[Self]) -> Vec<(Sharer, Fraction)> {
         let one = |(class, tenants, here): (Class, Tenants, Rate)| {
@@ -114,9 +121,9 @@ impl RegionDemand<'_> {
     }
 }
 
-/// Whether regions keep exactly to their shares of an overloaded `rate`. Requests that each cost over a
-/// second of the rate are too few to measure, and are better served from other regions' spare tokens, unless
-/// a `mix` says who comes first.
+/// Whether each region should keep exactly to its fair share of an overloaded `rate`. Not if one request
+/// costs over a second of the rate: such requests are too few to measure, and are better served from other
+/// regions' spare tokens. With a `mix`, which sets priorities, regions always keep to their shares.
 #[must_use]
 pub fn goes_by_rate(rate: Rate, largest_cost: Tokens, mix: Option<&DemandMix>) -> bool {
     mix.is_some() || rate.during(Micros::seconds(1)) >= largest_cost

@@ -1,5 +1,15 @@
 //! The entries of the replicated log and their results. They are stored and sent between regions, so only
 //! append fields and variants. [`Op`] itself is free to change, since `wire` encodes it.
+//!
+//! A *member* is a region's Raft node, or a *witness*, which only votes. A *reserve* is the part of a
+//! bucket's limit that a region may spend without asking the pool. A *ledger* records which region holds how
+//! much of one bucket's pool. An *allotment* is a region's lease of a quota's tokens. A *permit* is one slot
+//! of a concurrency limit. A *dataset* is the data of a region's store (its Redis) since that was last empty.
+//! An *epoch* numbers one daemon's use of its region's store, and grows when either of them restarts or loses
+//! state. A region's *liveness* is one deadline for all its leases, which the region keeps renewing. An
+//! *incarnation* is one unbroken stretch of liveness. *Cluster time* is the wall-clock time that a majority
+//! of the regions' clocks has reached. *Raft time* is the monotonic time with which the leader stamps log
+//! entries. The *feature level* numbers the set of log operations that all Raft nodes support.
 
 mod books;
 mod customers;
@@ -39,7 +49,8 @@ use std::sync::Arc;
 #[serde(transparent)]
 pub struct RegionId(pub u16);
 
-/// A reading of the leader's [`RaftClock`](super::RaftClock), taken after the entry's last operation arrived.
+/// The term and Raft time that the leader gives a log entry. It reads its [`RaftClock`](super::RaftClock)
+/// after the entry's last operation has arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     /// The term in which the leader made the stamp. The stamp is valid only in an entry of that term.
@@ -56,10 +67,11 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Whether a member may apply this entry only once it is sure to apply it again after a restart, even
-    /// without a majority. A region that went back to a customer's former anchor would give it a second
-    /// window, and one that forgot a top-up would deny what the customer has bought. An [`AckKept`] is
-    /// irrevocable too.
+    /// Whether a member must sync this entry's commit index to disk before applying it, so that a restart
+    /// cannot undo the entry even without a majority.
+    ///
+    /// A region that forgot a change of a customer's window start would give the customer a second window.
+    /// One that forgot a top-up would deny what the customer has bought. An [`AckKept`] is irrevocable too.
     #[must_use]
     pub fn is_irrevocable(&self) -> bool {
         let is_irrevocable = |op: &Op| {
@@ -82,10 +94,10 @@ pub enum Op {
         /// Version 1 of the policies.
         policies: Vec<Policy>,
     },
-    /// A region requests, renews or returns a timed lease: of permits, or below [`LIVENESS_LEASES`] of a
-    /// token bucket.
+    /// A region requests, renews or returns a lease with its own expiry time. That is a lease of permits, or
+    /// below [`LIVENESS_LEASES`] of a token bucket.
     RequestLease(LeaseRequest),
-    /// A region begins a new epoch.
+    /// A region begins a new epoch, after its daemon or store has lost state.
     Join(Join),
     /// A region acknowledges a policy version.
     Ack {
@@ -98,20 +110,21 @@ pub enum Op {
     AddRegion(AddRegion),
     /// Removes a region or witness from the cluster.
     RemoveRegion(RemoveRegion),
-    /// A region takes its part of a reset.
+    /// A region claims its tokens of an operator's bucket reset.
     TakeReset(TakeReset),
     /// A member reports its wall clock.
     ReportClock {
         report: ClockReport,
-        /// The number of set-backs that the member knows of. If set, the pool distrusts jumps in the
-        /// reports. If not, the pool believes a jump, and ignores the report once there has been a set-back.
+        /// How many times the member knows cluster time to have been set back. If present, the pool distrusts
+        /// jumps in the reports. If `None`, the pool believes a jump, and ignores the report once cluster
+        /// time has ever been set back.
         set_backs: Option<u64>,
     },
     /// Declares that all members support this feature level (see [`FEATURE_LEVEL`]).
     RaiseFeatureLevel(u32),
-    /// Adds a witness to the cluster.
+    /// Adds a witness, a Raft node that only votes, to the cluster.
     AddWitness(AddRegion),
-    /// A region identifies its store's data.
+    /// A region reports the id of the dataset in its store.
     NameDataset {
         name: NameDataset,
         /// The epoch in which the region stopped with all of its usage reported, if it did.
@@ -123,15 +136,17 @@ pub enum Op {
     SetBucket(SetBucket),
     /// Replaces all policies atomically, and notes who did so and why.
     ChangePolicies(SetPolicies, Box<ChangeNote>),
-    /// Adds the reset or correction just before it in the entry to the audit trail.
+    /// Records in the audit trail who made the bucket reset or correction that precedes this operation in the
+    /// log entry.
     NoteReset(Box<ResetNote>),
-    /// A region states its gateways' configuration.
+    /// A region reports the rate limit configuration that its gateways (such as Envoy) have given it.
     FollowGateway(Box<FollowGateway>),
     /// A large [`Self::ChangePolicies`] or [`Self::FollowGateway`], encoded and compressed with DEFLATE.
     Compressed(Vec<u8>),
-    /// A region renews its liveness, and with it all its leases of token buckets.
+    /// A region extends its liveness deadline, and with it all its leases of token buckets.
     RenewLiveness(RenewLiveness),
-    /// Opens a window of a short quota. It precedes every other operation on that window.
+    /// Creates the ledger for one window of a quota whose windows last a minute or less. It precedes every
+    /// other operation on that window.
     OpenWindow(OpenWindow),
     /// Adds, changes or removes customers, all or none.
     SetCustomers {
@@ -149,25 +164,27 @@ pub enum Op {
     },
     /// A region reports the usage that it has counted.
     ReportUsage(Box<UsageReport>, ReportedFrom),
-    /// Sets the quotas of buckets whose policies take overrides.
+    /// Sets the quotas of some buckets to the limit overrides that their requests carry.
     Resize(Vec<Resize>),
     /// A region reports the windows whose spending its store has lost.
     DescribeDataset(DescribeDataset),
-    /// A member lets its standby take over by itself.
+    /// A region's member allows its standby daemon to take over the region without an operator.
     OfferDataset(OfferDataset),
     /// A standby begins a new epoch with the dataset that its member has offered.
     TakeOver(TakeOver),
-    /// Gives back what quotas withhold, for an operator or by their policy.
+    /// Returns the tokens that quotas have assumed spent after a data loss or a change. An operator or the
+    /// policy's own setting asks for this.
     GiveBack(Box<GiveBack>, GiveBackScope),
-    /// A region has reported its usage again, after a restore.
+    /// After a restore from a backup, a region confirms that it has reported its store's usage again.
     Recounted(Recounted),
-    /// Adds an operator's order to one region to the audit trail.
+    /// Records in the audit trail an order that an operator has given to one region.
     NoteOrder(Box<ResetNote>),
-    /// Ends a customer's running calendar windows, and anchors new ones now.
+    /// Ends a customer's running quota windows, and starts new ones from now.
     Restart(Box<Restart>),
     /// A region takes, resizes or returns its lease of a sliding limit.
     RequestSlots(Box<SlotRequest>),
-    /// A region acknowledges that the kept parts of its standing allotments were reduced.
+    /// A region acknowledges that it may use less of its standing allotments while it is cut off. See
+    /// [`AckKept`].
     AckKept(AckKept),
     /// A region takes, resizes or returns its lease of a token bucket.
     RequestTokens {
@@ -178,32 +195,37 @@ pub enum Op {
     },
     /// A region reports whether usage in its replicas or in a lost dataset is delivered or may be missing.
     ReportGaps(Box<GapReport>),
-    /// An operator ends the gaps of this region that have no end.
+    /// An operator declares that this region's open usage gaps (times for which usage may be missing) are
+    /// over.
     EndGaps(RegionName),
     /// An operator sets cluster time back.
     SetBack(Box<SetBack>),
-    /// Sets the cap on rows of usage for the report that follows in the entry.
+    /// Sets the most rows that the usage table may have, for the usage report that follows in the log entry.
     LimitUsage(u32),
     /// A region reports the advances: the costs that prepaid credit has paid in place of quotas.
     ReportAdvances(Box<AdvanceReport>),
-    /// A region has found buckets whose books do not balance.
+    /// A region has found buckets whose remaining tokens disagree with their usage, and asks the pool to
+    /// adjust them.
     Reconcile(Box<Reconcile>),
     /// Callers have paused these buckets. Repeating it changes nothing.
     Pause(Vec<(BucketId, Pause)>),
-    /// A region says until when its usage is complete. Its report of usage precedes this in the entry.
+    /// A region states the time up to which it has reported all usage. Its usage report precedes this in the
+    /// log entry.
     Counted(Counted),
     /// Erases all data that the pool has about a customer.
     Erase(Box<Erase>),
-    /// A region has erased customers from its store. Its report of usage comes just before it in the entry.
+    /// A region has erased customers from its store. Its usage report comes just before this in the log
+    /// entry.
     ConfirmErasures(ConfirmErasures),
-    /// Gives the bucket that was corrected just before it in the entry a row of usage, if it has none.
+    /// Adds a row to the usage table for the bucket that the previous operation has corrected, if the bucket
+    /// has none.
     AddUsageRow(Box<UsageLabel>),
-    /// A region reports the estimates that it has opened and settled, and the costs that callers have
-    /// reported.
+    /// A region reports the estimates (provisional charges) that it has opened and settled, and the real
+    /// costs that callers have reported.
     ReportEstimates(Box<EstimateReport>),
     /// Applies the scheduled changes of customers that are due by cluster time. The leader proposes it.
     MakeDueChanges,
-    /// An operation of an earlier release that no operation of today can stand for.
+    /// An operation that only earlier releases wrote, and that has no equivalent today.
     Legacy(LegacyOp),
 }
 
@@ -256,11 +278,12 @@ pub const FEATURE_LEVEL: u32 = 11;
 /// operation.
 pub const PEER_LEVEL_MIN: u32 = 10;
 
-/// From this feature level on, a lease lasts as long as its region's liveness, nobody lends reserve, and a
-/// default reserve holds a token.
+/// From this feature level on, a lease lasts until its region's liveness deadline, regions no longer lend
+/// their reserves to the pool, and a default reserve holds at least one token.
 pub const LIVENESS_LEASES: u32 = 6;
 
-/// From this feature level on, customers restart, top-ups are taken back, and starting credits stay.
+/// From this feature level on, a customer's windows can be restarted, top-ups can be taken back, and
+/// customers keep their starting credit when a policy changes.
 pub(super) const SUBSCRIPTIONS: u32 = 7;
 
 /// From this feature level on, policies choose how regions serve during a partition (`on_partition`).
@@ -269,8 +292,8 @@ pub const SERVES_THROUGH_FAULTS: u32 = 7;
 /// From this feature level on, regions take turns with a token bucket that is too small to divide.
 pub(super) const TAKES_TURNS: u32 = 7;
 
-/// From this feature level on, a lease record stores its region's balance, and adjusts it when the quota's
-/// size changes.
+/// From this feature level on, a lease record stores how many tokens its region has left, and adjusts that
+/// when the quota's size changes.
 pub(super) const KEEPS_BALANCES: u32 = 7;
 
 /// From this feature level on, a quota's window keeps the layout (mode, reserve and weights) that it began
@@ -280,45 +303,50 @@ pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
 /// From this feature level on, regions lease the slots of sliding limits.
 pub(super) const LEASES_SLOTS: u32 = 7;
 
-/// From this feature level on, an ended row of usage keeps its plan.
+/// From this feature level on, the usage of an ended window keeps the plan that its customer had then.
 pub(super) const KEEPS_FORMER_TERMS: u32 = 8;
 
-/// From this feature level on, a lease request names the incarnation of the lease whose tokens it returns.
+/// From this feature level on, a request that returns tokens names the incarnation (stretch of the region's
+/// liveness) in which they were leased.
 pub const NAMES_INCARNATIONS: u32 = 8;
 
-/// From this feature level on, the pool distinguishes tokens granted after a correction from those that the
-/// correction includes.
+/// From this feature level on, the pool distinguishes tokens granted after an operator's correction of a
+/// bucket from those that the correction's target already includes.
 pub(super) const ORDERS_CORRECTIONS: u32 = 8;
 
-/// From this feature level on, short windows get lost allotments back, and a correction does not count a lost
-/// overdraft as debt. A loss can be given back even if it is reported late, or affects only larger limits.
+/// From this feature level on, quotas with short windows get back the allotments that a store has lost, and a
+/// correction does not count a lost overdraft as debt. Lost tokens can be given back even if the loss is
+/// reported late, or affects only buckets with larger limits.
 pub const RECOVERS_LOSSES: u32 = 8;
 
-/// From this feature level on, the regions of a short quota share the allowance for kept parts. Below it, the
-/// first region gets all of it.
+/// From this feature level on, the tokens of a short quota that regions may keep while cut off are shared
+/// among the regions. Below it, the first region to ask gets them all.
 pub(super) const SHARES_KEPT_PARTS: u32 = 8;
 
-/// From this feature level on, operators give back what a token bucket lacks since its shares have moved.
+/// From this feature level on, an operator can refill a token bucket that has lost tokens because its
+/// regions' shares were divided anew.
 pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
 
-/// From this feature level on, regions report gaps in their usage, and what they have saved of lost data.
+/// From this feature level on, regions report the times for which their usage may be missing, and the usage
+/// that they have recovered from lost data.
 pub(super) const REPORTS_GAPS: u32 = 8;
 
-/// From this feature level on, a token bucket's record tells that requests have waited for it, and that its
-/// region has lost a lease. A record of permits tells how many of them are spare.
+/// From this feature level on, a token bucket's lease record shows whether requests have waited for tokens,
+/// and whether its region has lost a lease. A lease record of permits shows how many of them are spare.
 pub const EXPLAINS_SHORTAGES: u32 = 8;
 
-/// From this feature level on, a refund pays another region's debt.
+/// From this feature level on, tokens refunded in one region pay another region's debt in the same bucket.
 pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
 
-/// From this feature level on, a region in debt is also granted less than one request's cost, even if it asks
-/// for nothing else.
+/// From this feature level on, the pool pays a region's debt even in grants smaller than one request's cost,
+/// and even if the region asks for nothing else.
 pub(super) const PAYS_DEBTS_IN_PARTS: u32 = 8;
 
-/// From this feature level on, customers get their new shares when their own policy has settled.
+/// From this feature level on, customers' buckets get their new reserves once their own policy's change has
+/// settled, without waiting for other policies.
 pub(super) const SETTLES_LAYOUTS_APART: u32 = 8;
 
-/// From this feature level on, a ledger stays for as long as it is fuller than a new one.
+/// From this feature level on, an idle ledger is not evicted while it has more tokens than a new one would.
 pub(super) const KEEPS_FULLER_LEDGERS: u32 = 8;
 
 /// From this feature level on, `max_overshoot` has a default.
@@ -328,27 +356,33 @@ pub const OVERSHOOTS_BY_DEFAULT: u32 = 8;
 /// permits can be `approximate`.
 pub const COUNTS_EXACTLY: u32 = 9;
 
-/// From this feature level on, the pool counts a correction's slots before their region has occupied them.
+/// From this feature level on, when an operator corrects a sliding limit, the pool counts the slots as
+/// occupied before the region has applied the correction.
 pub(super) const COUNTS_CORRECTED_SLOTS: u32 = 9;
 
-/// From this feature level on, a region that repeats a booking keeps its turn, and does not get a second one.
+/// From this feature level on, a region that asks again for its turn at a small token bucket keeps its place
+/// in the queue, and does not get a second one.
 pub(super) const BOOKS_ONCE: u32 = 9;
 
-/// From this feature level on, the caps on usage and ledgers can be raised, and spare registered customers.
+/// From this feature level on, the caps on usage rows and ledgers can be raised, and registered customers
+/// have room beyond them.
 pub const KEEPS_ROOM: u32 = 9;
 
-/// From this feature level on, the pool balances each bucket's books, and a quota repays credit.
+/// From this feature level on, the pool makes each bucket's remaining tokens agree with its usage, and a
+/// quota repays what prepaid credit has paid in its place.
 pub const KEEPS_BOOKS: u32 = 10;
 
 /// From this feature level on, policies have `yield`, `fair_by`, `pause_max`, `unit` and `explain`.
 pub(super) const SHARES_LIMITS: u32 = 10;
 
-/// From this feature level on, `on_partition: keep` is the default with several regions too, a policy can say
-/// `limit_override: regional`, and the first rows of a policy that gets `usage` are marked.
+/// From this feature level on, `on_partition: keep` is the default with several regions too, and a policy can
+/// say `limit_override: regional`. When a policy gets `usage`, its first usage rows are marked as possibly
+/// incomplete.
 pub const SAFE_DEFAULTS: u32 = 11;
-/// From this feature level on, the pool knows open estimates, and keeps statements of credit.
+/// From this feature level on, the pool tracks open estimates (provisional charges), and keeps monthly
+/// statements of prepaid credit.
 pub const HOLDS_ESTIMATES: u32 = 11;
-/// From this feature level on, a change of a customer can have a date.
+/// From this feature level on, a change of a customer can be scheduled for a later time.
 pub(super) const SCHEDULES_CHANGES: u32 = 11;
 
 /// States what a region still holds of a bucket's pool, what it returns, and what it needs.
@@ -365,9 +399,9 @@ pub struct LeaseRequest {
     pub bucket: BucketId,
     /// Increases with each request of this region, bucket and epoch.
     pub seq: u64,
-    /// The `seq` of the last record that the region read.
+    /// The `seq` in the region's lease record when the region last read the pool's answer there.
     pub read_seq: u64,
-    /// The granted tokens that the region saw in the record of `read_seq`.
+    /// The granted tokens that the region saw in its lease record at that reading (see `read_seq`).
     pub read_granted: Tokens,
     /// The leased burst that the region keeps. For an allotment: its total, less what the region returned.
     pub held_burst: Tokens,
@@ -375,16 +409,16 @@ pub struct LeaseRequest {
     pub held_rate: Rate,
     /// Unspent tokens that the region returns. Not used for an allotment.
     pub returned: Tokens,
-    /// Advisory: the bucket's level minus the reserve's cap. Negative if the reserve is not full.
-    /// Burst that the region wants without tokens counts as filled.
+    /// Advisory: the tokens in the region's bucket, minus the capacity of its reserve. Negative if the
+    /// reserve is not full. Burst that the region wants to hold empty counts as filled.
     pub level: Tokens,
     /// Advisory: the rate at which callers request tokens.
     pub demand: Rate,
     /// Advisory: the burst that the region would like to hold. A negative value reports a debt.
     pub want: Tokens,
-    /// Advisory: if positive, the tokens that the region lacks (`lacking`). A negative value encodes
-    /// `spares`, or in older entries the refund of a timed token bucket, since the log has no field for
-    /// either.
+    /// Advisory: if positive, the tokens that the region lacks (`lacking`). The log format has no field for
+    /// spare permits (`spares`), so a negative value encodes those. In older entries, a negative value is a
+    /// refund to a token bucket.
     pub shortfall: Tokens,
     /// Advisory: the largest cost of a caller's request. A smaller burst is useless.
     pub largest_cost: Tokens,
@@ -400,7 +434,7 @@ impl LeaseRequest {
         self.shortfall.or_zero()
     }
 
-    /// For permits: the part of `want` that no request needs yet.
+    /// For a concurrency limit: the permits in `want` that no request needs yet.
     pub(super) fn spares(&self) -> Tokens {
         (-self.shortfall).or_zero()
     }
@@ -424,15 +458,16 @@ pub struct RateRequest {
     pub refund: Tokens,
 }
 
-/// The incarnation, kept part and turn that accompany a [`RateRequest`].
+/// The fields of a token bucket's lease request that [`RateRequest`] lacks: which lease it returns tokens
+/// from, how much may outlast a partition, and the region's turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateTerms {
-    /// The incarnation of the lease that the request returns tokens from, read from the local pool before the
-    /// store's prepare step. The pool accepts the tokens only if the region's record still has this
-    /// incarnation.
+    /// The incarnation of the lease that the request returns tokens from. The region reads it from its copy
+    /// of the pool before it takes the tokens out of its store. The pool accepts the tokens only if the
+    /// region's lease record still has this incarnation.
     pub held_in: Option<Incarnation>,
     pub keeping: LeaseRetention,
-    /// A request without a booking gives the region's turn up.
+    /// The region's place in the queue for a bucket that is too small to divide. `None` gives that place up.
     pub booking: Option<TurnBooking>,
 }
 
@@ -442,9 +477,11 @@ pub struct SlotRequest {
     /// The request. Its `want` is the number of free slots to hold, including the reserve's.
     pub request: LeaseRequest,
     pub keeping: LeaseRetention,
-    /// All slots that the region has occupied, by its store's clock and from the prepare step.
+    /// When the slots that the region has occupied become free, by its store's clock. The store gave these
+    /// times when it prepared the request.
     pub forecast: Forecast,
-    /// False while requests in a lost dataset may still occupy the region's reserve.
+    /// False after a data loss, while requests that the store has forgotten may still occupy the slots of the
+    /// region's reserve.
     pub has_reserve: bool,
     /// Advisory: the cost of the requests that wait.
     pub waiting: Tokens,
@@ -452,16 +489,19 @@ pub struct SlotRequest {
     pub is_denying: bool,
 }
 
-/// How much of a lease may outlast its region's liveness.
+/// The *kept part* of a lease: how much the region may go on using after its liveness deadline, as in a
+/// partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRetention {
-    /// The store has shrunk its kept part to this before the region sent the request.
+    /// The region's own kept part. Its store has shrunk the kept part to this before the region sent the
+    /// request.
     pub own: RateAndBurst,
     /// Advisory: the most that all regions together should keep.
     pub all: RateAndBurst,
 }
 
-/// The turn that a region asks for.
+/// A region's request for a turn. Regions take turns at a token bucket that is too small to divide among
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnBooking {
     /// A turn of this length after all others, unless the region has one already.
@@ -470,7 +510,8 @@ pub enum TurnBooking {
     Same,
 }
 
-/// Keeps a region live. Ignored until its epoch has named its store's data.
+/// Extends a region's liveness, the deadline of all its leases. Ignored until the region has reported its
+/// dataset's id in the current epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewLiveness {
     pub region: RegionId,
@@ -478,9 +519,11 @@ pub struct RenewLiveness {
     pub nonce: u64,
     /// The store's time before the region sent this renewal.
     pub sent: Micros,
-    /// How long the region stays live: at the store from `sent`, and at the pool from the entry's stamp.
+    /// How long the leases stay valid. The store counts this from `sent`, and the pool from the log entry's
+    /// stamp.
     pub length: Micros,
-    /// The store may have undone a return of an earlier epoch unnoticed, so that epoch's leases must end.
+    /// Ends the leases of earlier epochs. The store may have rolled back unnoticed, and so still hold tokens
+    /// that the region has returned.
     pub distrusts_leases: bool,
 }
 
@@ -494,8 +537,9 @@ pub struct WindowLeaseRequest {
     pub request: LeaseRequest,
 }
 
-/// Opens the ledger of a window, and takes the bucket's standing allotments out of it. A window's id is a
-/// hash, so the pool could not find those by itself.
+/// Creates the ledger of a quota's window, and deducts the bucket's *standing allotments*: the tokens that a
+/// region gets in every window without asking. A window's bucket id is a hash, so the pool could not find
+/// those by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenWindow {
     /// The [policy's id](super::PolicyView::id).
@@ -507,7 +551,8 @@ pub struct OpenWindow {
     pub ask: Option<StandingAsk>,
 }
 
-/// A region's request for a larger standing allotment, because it has run low in a window. Advisory.
+/// A region has run low in a window, and asks for a larger standing allotment (the tokens that it gets in
+/// every window without asking). Advisory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandingAsk {
     pub region: RegionId,
@@ -517,15 +562,18 @@ pub struct StandingAsk {
     pub saves_memory: bool,
 }
 
-/// A region acknowledges that the kept parts of its standing allotments were reduced, which frees the
-/// difference. The entry is [irrevocable](Entry::is_irrevocable), and a member acknowledges only the
-/// reductions before such an entry. So it sends two: the first makes the reductions survive any restart, and
-/// the second acknowledges them.
+/// A region acknowledges that it may use less of its standing allotments while it is cut off (their *kept
+/// parts*). That frees the difference for other regions.
+///
+/// The log entry is [irrevocable](Entry::is_irrevocable), and a member acknowledges only the reductions that
+/// precede such an entry. So it sends this twice: the first makes the reductions survive any restart, and the
+/// second acknowledges them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AckKept {
     pub region: RegionId,
     pub epoch: u64,
-    /// From [`Pool::reductions_to_ack`](super::Pool::reductions_to_ack).
+    /// Which reductions of kept parts are acknowledged, as
+    /// [`Pool::reductions_to_ack`](super::Pool::reductions_to_ack) returned it.
     pub reductions: u64,
     /// The latest cluster time that the region had reached when it read `reductions`.
     pub reached: Micros,
@@ -589,7 +637,7 @@ impl ChangeNote {
     }
 }
 
-/// The audit trail's entry for a reset or correction.
+/// The audit trail's record of an operator's bucket reset or correction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResetNote {
     /// The policy's name.
@@ -597,7 +645,7 @@ pub struct ResetNote {
     pub bucket: BucketId,
     /// The bucket's keys and values, after redaction.
     pub values: String,
-    /// `None` means the full limit.
+    /// The tokens that the operator has left in the bucket. `None` means the full limit.
     pub left: Option<Tokens>,
     pub note: ChangeNote,
 }
@@ -608,13 +656,14 @@ impl ResetNote {
         Self { policy: policies, note, ..Self::default() }
     }
 
-    /// The note of an order to one region. It names no bucket, and says `what` was ordered instead.
+    /// The audit record of an order that an operator has given to one region. It names no bucket, and says
+    /// `what` was ordered instead.
     #[must_use]
     pub fn of_order(what: String, note: ChangeNote) -> Self {
         Self { values: what, note, ..Self::default() }
     }
 
-    /// What was ordered, if this is the note of an order.
+    /// The text of the operator's order, if this was made by [`Self::of_order`].
     #[must_use]
     pub fn order(&self) -> Option<&str> {
         (self.bucket == BucketId::default() && !self.values.is_empty()).then_some(&self.values)
@@ -626,7 +675,8 @@ impl ResetNote {
     }
 }
 
-/// Applies `change`, if any. Unless that fails, also replaces all gateway configurations of `region`.
+/// Applies the policy `change`, if there is one. Unless that fails, also replaces the gateway configurations
+/// that are on record for `region`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FollowGateway {
     pub region: RegionName,
@@ -647,7 +697,8 @@ pub struct GatewayConfig {
     pub digests: BTreeMap<Arc<str>, u64>,
 }
 
-/// Confirms that a region uses no more than the smallest reserve of all unsettled versions up to `version`.
+/// A region's acknowledgement of a policy `version`. It promises to use no more than its smallest reserve
+/// under any unsettled version up to that one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ack {
     pub region: RegionId,
@@ -659,8 +710,8 @@ pub struct Ack {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddRegion {
     pub name: RegionName,
-    /// The Raft node id of the previous incarnation, or 0. It stops a late duplicate from adding the region
-    /// again.
+    /// The Raft node id that the region had when it was last a member, or 0. It stops a late duplicate from
+    /// adding the region again.
     pub previous: u64,
 }
 
@@ -669,7 +720,8 @@ pub struct AddRegion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveRegion {
     pub region: RegionId,
-    /// The region's Raft node id. It stops a late duplicate from removing the next incarnation.
+    /// The region's Raft node id. It stops a late duplicate from removing the region after it has been added
+    /// again.
     pub node: u64,
     /// The operator promises that this node will never admit another request, so the pool does not await its
     /// acknowledgement.
@@ -695,14 +747,15 @@ pub struct SetBucket {
     pub reset: ResetBucket,
     /// For a quota, the start of the window, in microseconds since the Unix epoch.
     pub start: Option<Micros>,
-    /// `None` means the full limit.
+    /// The tokens that the bucket should have left. `None` means the full limit.
     pub left: Option<Tokens>,
     /// For a quota that is pooled or keeps usage: each region, its epoch, and the spending that it reported
     /// just before this proposal.
     pub spent: Vec<(RegionId, u64, Tokens)>,
 }
 
-/// Takes a region's part of a reset. The region refills its reserve only after this commits.
+/// A region claims its tokens of an operator's bucket reset. The region refills its reserve only after this
+/// commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeReset {
     pub region: RegionId,
@@ -712,7 +765,7 @@ pub struct TakeReset {
     pub number: u64,
 }
 
-/// The effects of one entry.
+/// The result of applying one log entry to the pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// The stamp came from another term, so no operation was applied. The proposer should retry.
@@ -735,7 +788,7 @@ pub enum ResetRefusal {
     /// The policy is unknown or unlimited.
     #[error("the policy has no limit, or has just been removed")]
     NoLimit,
-    /// The bucket's ledger did not balance.
+    /// The bucket's ledger has failed a consistency check, and grants nothing.
     #[error(
         "the bucket's ledger did not balance: it is frozen until its leases expire, and then starts empty"
     )]
@@ -767,7 +820,8 @@ pub enum PolicyOutcome {
     /// - A quota's time zone changes while a region has missed its previous change.
     /// - The policies lack something that [customers rely on](super::Pool::needed_by_customers).
     Refused,
-    /// The bucket was reset, or an operator has given back or set back, under this reset number.
+    /// An operator has reset a bucket, given withheld tokens back, or set cluster time back. The audit trail
+    /// lists that under this reset number.
     Reset(u64),
     NotReset(ResetRefusal),
     /// The customers' new [revision](quorate_quota::customers::Customers::revision), or why nothing changed.

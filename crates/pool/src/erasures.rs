@@ -1,5 +1,5 @@
-//! The customers that were erased, by a hash of their names. Regions read this list to erase what the pool
-//! cannot reach: their stores, and their own files.
+//! The list of customers whose data was erased, each named only by a hash. Regions read this list to erase
+//! what the pool cannot reach: their stores, and their own files. Each region then *confirms* the erasure.
 
 use super::entry::{CustomerRefusal, RegionId};
 use quorate_quota::amount::Micros;
@@ -12,24 +12,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most erasures on the list. The oldest makes room, unless a region has yet to confirm it.
+/// The most erasures on the list. A new one replaces the oldest, unless a region has yet to confirm that one.
 pub const ERASURES_MAX: usize = 100_000;
 /// The most buckets that one erasure lists.
 pub const ERASED_BUCKETS_MAX: usize = 16_384;
-/// How long an erasure stays on the list for members that are down. That is longer than members keep their
-/// records of denials.
+/// How long an erasure stays on the list, so that regions that are down still learn of it. That is longer
+/// than regions keep their records of denied requests.
 const LISTED_FOR: Micros = Micros::seconds(40 * 86_400);
 
+/// The erasure of one customer's data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasure {
     pub customer: CustomerId,
-    /// The keys whose values name customers.
+    /// The request attributes whose values are customers' names.
     pub keys: Vec<Arc<str>>,
-    /// In cluster time.
+    /// The cluster time of the erasure.
     pub at: Micros,
 }
 
-/// Empty below feature level 11. Clones are cheap.
+/// The recent erasures, and which regions have yet to confirm them. Empty below feature level 11. Clones are
+/// cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erasures {
     /// The erasures by number. Numbers derive from the time, so they also grow across a restore.
@@ -37,7 +39,8 @@ pub struct Erasures {
     last: u64,
     /// The number of the first erasure that each region has yet to confirm.
     awaited: BTreeMap<RegionId, u64>,
-    /// The buckets that had a row of usage, until all regions have confirmed the erasure.
+    /// By erasure number: the customer's buckets that had recorded usage. Kept until all regions have
+    /// confirmed the erasure.
     buckets: SharedMap<u64, Arc<[BucketId]>>,
     revision: u64,
 }
@@ -84,7 +87,8 @@ impl Erasures {
         Some(self.after(self.awaited.get(&region)?.saturating_sub(1)).collect())
     }
 
-    /// The buckets with usage that the region has yet to erase, for a store that cannot be searched.
+    /// The buckets whose usage the region has yet to erase. A store that cannot be searched by name needs
+    /// this list.
     pub fn buckets_due_in(&self, region: RegionId) -> impl Iterator<Item = BucketId> {
         let first = self.awaited.get(&region).copied().unwrap_or(u64::MAX);
         self.buckets.range(first..).flat_map(|(_, buckets)| buckets.iter().copied())
@@ -112,7 +116,7 @@ impl Erasures {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// Records that the region has erased from its store all erasures up to this `number`.
+    /// Records that the region has carried out in its store all erasures up to this `number`.
     pub(super) fn confirm(&mut self, region: RegionId, number: u64) {
         if self.awaited.get(&region).is_some_and(|first| *first <= number) {
             match number < self.last {
@@ -138,6 +142,7 @@ impl Erasures {
         }
     }
 
+    /// The number and time of the oldest erasure, if all regions have confirmed it.
     fn oldest_confirmed(&self) -> Option<(u64, Micros)> {
         let (number, oldest) = self.all.into_iter().next()?;
         self.is_confirmed(*number).then_some((*number, oldest.at))
@@ -182,8 +187,8 @@ impl ErasedNames {
         self.customers.contains(&customer)
     }
 
-    /// Whether an erased customer owns the bucket, or is named by its `values`. A policy without a
-    /// `customer_key` has the name only there.
+    /// Whether an erased customer owns the bucket, or is named by the bucket's attribute `values`. Under a
+    /// policy without a `customer_key`, only the values have the name.
     #[must_use]
     pub fn in_values(&self, bucket: BucketId, values: &Values) -> bool {
         let named = values.entries().filter(|(key, _)| self.keys.contains(*key));
@@ -200,14 +205,14 @@ impl ErasedNames {
             || all.any(|(key, hash)| self.keys.contains(key) && self.contains(hash))
     }
 
-    /// Whether an `estimate` has charged a bucket of an erased customer. Its request id may have the name
-    /// too.
+    /// Whether an `estimate` (a provisional charge) concerns a bucket of an erased customer. Its request id
+    /// may contain the customer's name too.
     pub(crate) fn in_estimate(&self, estimate: &OpenEstimate) -> bool {
         let mut payers = estimate.costs.iter().flat_map(EstimatedCost::payers);
         payers.any(|payer| self.in_values(payer.name, &payer.values))
     }
 
-    /// Whether the count with this encoded `label` belongs to an erased customer.
+    /// Whether a store's usage counter, which this encoded `label` describes, belongs to an erased customer.
     #[must_use]
     pub fn in_label(&self, bucket: BucketId, label: &[u8]) -> bool {
         if let Some(EstimateLabel::Opened(estimate)) = EstimateLabel::decode(label) {

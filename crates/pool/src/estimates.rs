@@ -1,7 +1,11 @@
-//! The regions' [open estimates](quorate_quota::estimates), and those that have ended in the pool.
+//! The pool's table of the regions' [estimates](quorate_quota::estimates).
 //!
-//! Most are settled in their region's store, and are forgotten here at once. One that lapses, or is settled
-//! after its receipt has expired, stays for as long as its caller may still report its cost.
+//! An *estimate* is a provisional charge for a request. It is *open* until the caller *settles* it with the
+//! real cost, or until it *lapses* (times out).
+//!
+//! Most estimates are settled in their region's store, and are forgotten here at once. One that lapses, or is
+//! settled after the store has forgotten it, stays for as long as its caller may still report its cost. In a
+//! *booking*, the pool itself replaces an estimate's charges.
 
 use crate::entry::RegionId;
 use crate::usage::UsageSource;
@@ -16,7 +20,7 @@ use std::sync::Arc;
 
 /// The most estimates that the pool keeps, open or ended. To make room, it forgets ended ones.
 pub const ESTIMATES_MAX: usize = 1_000_000;
-/// The most estimates that one entry lets lapse for a region, or forgets.
+/// The most estimates that one log entry times out for a region, or forgets.
 pub(super) const STEP: usize = 1_024;
 /// The most [bookings](EstimateBooking) that are kept.
 const BOOKINGS_KEPT: usize = 4 * STEP;
@@ -25,7 +29,7 @@ const REPORTED_WITHIN: Micros = Micros::seconds(86_400);
 const FIRST: BucketId = BucketId([0; 16]);
 const LAST: BucketId = BucketId([u8::MAX; 16]);
 
-/// Empty below feature level 11. Clones are cheap.
+/// All estimates that the pool knows, open or ended. Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Estimates {
     all: SharedMap<(CustomerId, BucketId), Arc<KnownEstimate>>,
@@ -42,14 +46,15 @@ pub(super) struct Estimates {
     pub(super) pending: PendingBookings,
 }
 
-/// The work on estimates that waits until an entry's reports of usage are applied. Empty between entries.
+/// The work on estimates that waits until a log entry's usage reports are applied. Empty between entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct PendingBookings {
-    /// The estimates whose callers have reported a cost that must be booked.
+    /// The estimates whose callers have reported a real cost, which the pool has yet to charge.
     pub(super) reported: VecDeque<BucketId>,
     /// The regions that have reported all settlements received before a cluster time.
     pub(super) heard_until: Vec<(RegionId, Micros)>,
-    /// For each bucket whose estimates have ended: the time of the first check, and their tokens.
+    /// For each bucket with estimates that have just ended: when the first of them was opened, and their
+    /// tokens.
     pub(super) ended: BTreeMap<BucketId, (Micros, i64)>,
 }
 
@@ -57,7 +62,7 @@ pub(super) struct PendingBookings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KnownEstimate {
     pub(super) source: UsageSource,
-    /// The cluster time of the estimate's check, or else of the first report about it.
+    /// The cluster time at which the estimate was opened, or else that of the first report about it.
     pub(super) at: Micros,
     /// `None` if the settlement was reported before the estimate.
     pub(super) estimate: Option<OpenEstimate>,
@@ -72,7 +77,8 @@ pub(super) struct KnownEstimate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum EstimateStage {
     Open,
-    /// The estimate was open in the backup that the cluster began with. The store may have settled it since.
+    /// The estimate was open in the backup from which the cluster was restored. The store may have settled it
+    /// since.
     Restored,
     Lapsed,
     SettledInPool,
@@ -84,9 +90,9 @@ pub(super) enum EstimateStage {
 pub struct EstimateBooking {
     pub region: RegionId,
     pub estimate: BucketId,
-    /// See [`OpenEstimate::request_id`].
+    /// The caller's id of the request. See [`OpenEstimate::request_id`].
     pub request_id: Box<str>,
-    /// The estimate has lapsed just now. Otherwise its caller has reported a cost.
+    /// True if the estimate has just timed out, and false if its caller has reported a cost.
     pub is_lapse: bool,
     pub changes: Vec<BookedChange>,
 }
@@ -191,7 +197,7 @@ impl Estimates {
         let erased =
             self.all.into_iter().filter(|(_, known)| known.estimate.as_ref().is_some_and(&is_erased));
         let ids = BTreeSet::from_iter(erased.map(|((_, id), _)| *id));
-        // A booking may outlast its estimate, and then nothing tells whose it is.
+        // A booking may outlast its estimate. Its customer is then unknown, so drop it too.
         let is_kept = |id| !ids.contains(&id) && self.get(id).is_some();
         let bookings = self.bookings_after(0).filter(|(_, booking)| !is_kept(booking.estimate));
         for number in Vec::from_iter(bookings.map(|(number, _)| number)) {
@@ -207,7 +213,8 @@ impl Estimates {
         }
     }
 
-    /// Lets the open estimates that began after the cluster time `now` lapse as if they had begun then.
+    /// Handles a set-back of cluster time: open estimates that began after `now` time out as if they had
+    /// begun at `now`.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.forgotten_until = self.forgotten_until.min(now);
         for id in Vec::from_iter(self.open.into_iter().map(|((.., id), ())| *id)) {

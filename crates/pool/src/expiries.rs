@@ -1,4 +1,5 @@
-//! All balances with [dated credit](crate::dated), and what happens to each of them next.
+//! An index of all prepaid balances with [expiring credit](crate::dated), by the next step of their expiry. A
+//! *part* of a balance is all its top-ups with the same expiry date.
 
 use super::dated::{DatedCredit, DatedPart, ExpiryStage};
 use super::entry::RegionId;
@@ -8,11 +9,11 @@ use quorate_quota::customers::{CustomerId, SharedMap};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Empty below feature level 10. Clones are cheap.
+/// The balances with expiring credit. Empty below feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Expiries {
     balances: SharedMap<(CustomerId, BucketId), DatedCredit>,
-    /// Each part that is not final, by its stage, its date and its bucket.
+    /// The parts whose expiry is not final yet, ordered by stage, expiry date and bucket.
     open: SharedMap<(ExpiryStage, Micros, BucketId), ()>,
     /// The cluster time before which each region has reported all that it spent.
     counted: BTreeMap<RegionId, Micros>,
@@ -25,6 +26,7 @@ fn key(bucket: BucketId) -> (CustomerId, BucketId) {
 const FIRST: BucketId = BucketId([0; 16]);
 
 impl Expiries {
+    /// Whether no balance has credit whose expiry is still to come or not yet final.
     pub(super) fn is_idle(&self) -> bool {
         self.open.len() == 0
     }
@@ -38,7 +40,8 @@ impl Expiries {
         self.balances.range(all).map(|((_, bucket), credit)| (*bucket, credit))
     }
 
-    /// The buckets with a part that has expired, and whose date is after cluster time `now`.
+    /// The buckets with credit that has expired although its date is after cluster time `now`, as happens
+    /// when the clocks were ahead.
     pub(super) fn expired_after(&self, now: Micros) -> Vec<BucketId> {
         let all = self.balances.into_iter().filter(|(_, of)| of.past().any(|part| part.expires > now));
         all.map(|((_, bucket), _)| *bucket).collect()
@@ -66,7 +69,7 @@ impl Expiries {
         }
     }
 
-    /// The dates and buckets of the parts in a `stage`, from the date `from` on.
+    /// The expiry dates and buckets of the parts in this `stage` of expiry, from the date `from` on.
     pub(super) fn in_stage(
         &self,
         stage: ExpiryStage,
@@ -76,13 +79,15 @@ impl Expiries {
         all.map(|((_, expires, bucket), ())| (*expires, *bucket))
     }
 
-    /// The dates and buckets of the parts whose settling stage is over by cluster time `now`.
+    /// The expiry dates and buckets of the expired parts that have waited long enough, by cluster time `now`,
+    /// for the final costs of estimated requests.
     pub(super) fn settled_by(&self, now: Micros) -> impl Iterator<Item = (Micros, BucketId)> {
         let all = self.open.range((ExpiryStage::Settling(Micros::ZERO), Micros::ZERO, FIRST)..);
         let settled = all.take_while(move |((stage, ..), ())| *stage <= ExpiryStage::Settling(now));
         settled.map(|((_, expires, bucket), ())| (*expires, *bucket))
     }
 
+    /// The cluster time before which the region has reported all that it spent.
     pub(super) fn counted_until(&self, region: RegionId) -> Micros {
         self.counted.get(&region).copied().unwrap_or_default()
     }
@@ -91,7 +96,8 @@ impl Expiries {
         self.counted.insert(region, until.max(self.counted_until(region)));
     }
 
-    /// Caps the times until which regions have counted at `now`, when cluster time is set back.
+    /// When cluster time is set back to `now`, lowers to `now` the time up to which each region's usage
+    /// counts as reported.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.counted.values_mut().for_each(|until| *until = now.min(*until));
     }

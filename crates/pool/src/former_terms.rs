@@ -1,7 +1,11 @@
-//! What customers had before their last changes, so that an ended row of usage keeps its plan and limit.
+//! The plans and limits (*terms*) that customers had before their last changes, so that past usage keeps the
+//! plan under which it was counted.
 //!
-//! A row has its customer's present plan until both the window has ended and the customer has changed. Only
-//! then is the plan stored, so customers that never change cost nothing here.
+//! A *usage row* is what one bucket has used in one window, for billing. A row shows its customer's present
+//! plan until both the window has ended and the customer has changed. Only then is the plan stored, so
+//! customers that never change cost nothing here.
+//!
+//! A *restart* ends a customer's running windows and starts new ones.
 
 use super::usage::{Usage, UsageRow};
 use quorate_quota::amount::Micros;
@@ -9,9 +13,11 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, CustomerTerms, Customers, Plan, SharedMap};
 use serde::{Deserialize, Serialize};
 
-/// The most changes that are remembered. Rows that are first reported after their window has ended need them.
+/// The most changes of customers that are remembered. They give the plan to usage that is first reported
+/// after its window has ended.
 const CHANGES_MAX: u64 = 16_384;
-/// A change this long before a restart may be a part of the same subscription.
+/// A change of a customer up to this long before its restart may belong to the new subscription that the
+/// restart begins.
 const SUBSCRIBES_WITHIN: Micros = Micros::seconds(600);
 
 /// Customers' former plans and limits. Empty below feature level 8. Clones are cheap.
@@ -19,7 +25,7 @@ const SUBSCRIBES_WITHIN: Micros = Micros::seconds(600);
 pub struct FormerTerms {
     /// Plans are known only for the windows that end after this cluster time.
     since: Option<Micros>,
-    /// The stored plans, by bucket. Each of these buckets has a row of usage whose window has ended.
+    /// The stored plans, by bucket. Each of these buckets has a usage row whose window has ended.
     plans: SharedMap<BucketId, Plan>,
     /// Customers before their changes, by customer and change number. A customer's `until` never decreases.
     changes: SharedMap<(CustomerId, u64), FormerCustomer>,
@@ -35,7 +41,8 @@ pub(super) struct FormerCustomer {
     pub terms: Option<CustomerTerms>,
     /// These terms apply to the windows that end by this cluster time.
     pub until: Micros,
-    /// The customer's usage of the windows that a restart would end. 0 after such a restart.
+    /// The customer's usage, at the time of the change, in the windows that a restart would end. Set to 0 by
+    /// such a restart.
     pub used: i64,
 }
 
@@ -46,7 +53,8 @@ impl FormerCustomer {
 }
 
 impl FormerTerms {
-    /// The plan with which the row's window has ended, or runs at cluster time `now`.
+    /// The plan to show for a usage row: the one at the end of its window, or the present one if the window
+    /// still runs at cluster time `now`.
     #[must_use]
     pub fn plan_of(&self, row: &UsageRow<'_>, customer_map: &Customers, now: Micros) -> Plan {
         if let Some(plan) = self.plans.get(&row.bucket) {
@@ -64,11 +72,12 @@ impl FormerTerms {
         self.since.is_some()
     }
 
+    /// Whether the row's window ends after the pool began to record former plans.
     fn covers(&self, row: &UsageRow<'_>) -> bool {
         self.since.is_some_and(|since| since < row.period.window.end)
     }
 
-    /// Whether the row of usage still shows its customer's present plan.
+    /// Whether the usage row shows its customer's present plan, because no former plan is stored for it.
     pub(super) fn follows_customer(&self, row: &UsageRow<'_>) -> bool {
         self.covers(row) && self.plans.get(&row.bucket).is_none()
     }
@@ -113,7 +122,7 @@ impl FormerTerms {
         }
     }
 
-    /// The time of the customer's last change that is kept, or zero.
+    /// The cluster time of the customer's last remembered change, or zero.
     pub(super) fn last_change(&self, customer: CustomerId) -> Micros {
         self.of(customer).last().map_or(Micros::ZERO, |(_, former)| former.until)
     }
@@ -123,11 +132,11 @@ impl FormerTerms {
         self.of(customer).map(|(_, former)| former).find(|former| end <= former.until)
     }
 
-    /// Assigns the customer's changes either to the windows that a restart ends `at` this time, or to the
-    /// next ones. `used` is the usage of the ending windows.
+    /// Decides, for a restart `at` this time, whether each of the customer's recent changes applies to the
+    /// ending windows or only to the next ones. `used` is the usage of the ending windows.
     ///
-    /// A back office may set the plan first and restart then. So a recent change belongs to the next windows
-    /// if most of the usage came before it.
+    /// A billing system may first set the plan and then restart the customer. So a recent change belongs to
+    /// the next windows if most of the usage came before it.
     pub(super) fn restart(&mut self, customer: CustomerId, at: Micros, used: i64) {
         let changes: Vec<_> = self.of(customer).map(|(key, former)| (*key, former.clone())).collect();
         let mut is_of_next = true;

@@ -1,9 +1,11 @@
-//! The lifetimes of permits that outlive their policy version.
+//! Remembers a concurrency limit's longer `ttl` after a policy change has shortened it. A *permit* is one
+//! slot of a concurrency limit. A policy change has *settled* once all regions have acknowledged it and older
+//! leases have expired.
 //!
-//! For pooled permits, a change settles only after older permits have expired. In `split` mode it does not
-//! wait: a `ttl` may be a day, and the store counts its permits under any `ttl`. But a store can lose its
-//! data. The lost permits then stay in use for up to the longest `ttl` that callers received, which may be an
-//! older policy's.
+//! With a pool, a change settles only after older permits have expired. In `split` mode it does not wait: a
+//! `ttl` may be a day, and the store counts its permits under any `ttl`. But a store can lose its data. The
+//! lost permits then stay in use for up to the longest `ttl` that callers received, which may be an older
+//! policy's.
 
 use super::policies::SettleCleanup;
 use quorate_quota::amount::Micros;
@@ -12,7 +14,8 @@ use quorate_quota::limit::TTL_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// No policy has this id. Its entry tracks the permits, of any policy, that no store has a record of.
+/// A key that is no policy's id. Under it the map tracks the permits, of any policy, that may be in use
+/// although no store has a record of them.
 const UNKNOWN: u32 = u32::MAX;
 
 /// For each policy whose `ttl` shrank, the longer lifetime that callers may still rely on.
@@ -28,7 +31,8 @@ struct FormerTtl {
 }
 
 impl FormerTtls {
-    /// Records the lifetimes that no region issues after `raft_time`.
+    /// Records the permit lifetimes that a settled policy change has shortened. No region issues them after
+    /// `raft_time`.
     pub(super) fn settled(&mut self, cleanup: &SettleCleanup, raft_time: Micros) {
         self.sweep(raft_time);
         for (policy, lifetime) in &cleanup.former_lifetimes {

@@ -1,7 +1,11 @@
-//! The times for which regions may have lost usage, and the rows that those mark.
+//! Tracks *gaps*: the times for which a region may have lost usage before reporting it.
 //!
-//! A gap marks a row only if the row could have been charged within it. Below feature level 9 a gap is a
-//! [`Loss`](super::LegacyGap), which marks every row of its time.
+//! A *usage row* is what one bucket has used in one window, for billing. A gap *marks* a row as possibly
+//! incomplete, but only if the row could have been charged during the gap. Below feature level 9 a gap is a
+//! [`LegacyGap`](super::LegacyGap), which marks every row of its time.
+//!
+//! A *backlog* is the usage that a daemon holds while its store is down. A *replica* is a further daemon of a
+//! region.
 
 use super::entry::{GapReport, RegionId};
 use super::usage::UsageRow;
@@ -17,7 +21,7 @@ use std::sync::Arc;
 
 /// The most gaps on record. Beyond that, the oldest two of a region become one.
 const GAPS_MAX: usize = 1_024;
-/// A gap that concerns more buckets than this marks all rows of its policies.
+/// The most buckets that a gap lists. A gap that concerns more marks all usage rows of its policies.
 pub const GAP_BUCKETS_MAX: usize = 512;
 /// The most policies that are remembered as having stopped counting usage.
 const FORMER_MAX: usize = 4_096;
@@ -27,22 +31,23 @@ const LONGEST_WINDOW: Micros = Micros::seconds(367 * 86_400);
 /// All known gaps in usage. Empty below feature level 9. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageGaps {
-    /// In the order in which they were found.
+    /// The gaps, in the order in which they were found.
     gaps: Arc<Vec<Gap>>,
     /// The epoch and number of each region's last [`GapReport`].
     reporters: BTreeMap<RegionId, (u64, u64)>,
-    /// The cluster time at which a policy stopped keeping usage in a place.
+    /// The cluster time at which a policy stopped counting usage in the store, or in daemons' backlogs.
     former: Arc<BTreeMap<(Arc<str>, UsageLocation), Micros>>,
-    /// When customers without any usage were registered, if that was after a gap.
+    /// The registration times of customers that were registered after a gap and had no usage before. Earlier
+    /// gaps do not mark their rows.
     newcomers: SharedMap<CustomerId, Micros>,
 }
 
-/// Where usage waits until the log has it.
+/// Where a region holds usage until it has reported it to the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum UsageLocation {
     /// The region's store. All policies with `usage` count there.
     Store,
-    /// A daemon's backlog. Only policies with `allow_and_count` count there.
+    /// A daemon's own queue, while the store is down. Only policies with `allow_and_count` count there.
     Backlog,
 }
 
@@ -68,11 +73,12 @@ pub struct Gap {
 pub enum GapCause {
     /// The region's store has lost the dataset with this id.
     Data(u64),
-    /// A member's backlog, or a part of it.
+    /// The region's main daemon has lost some or all of the usage that it had queued for the store.
     Backlog,
-    /// The backlog of the replica with this entry in the list of unbilled replicas.
+    /// A replica may have lost the usage that it had queued. The number is its id in the region's list of
+    /// replicas with undelivered usage.
     Replica(u64),
-    /// Counts that came after their window was final.
+    /// Usage was reported after its window had been closed as final.
     Late,
     /// Any other loss of usage that the region had not reported.
     Other,
@@ -86,11 +92,11 @@ pub(super) enum GapEnd {
     At(Micros),
     /// The gap has ended, but has no end time yet: cluster time may still lag after an election or an outage.
     Soon,
-    /// A replica may still be admitting requests.
+    /// The gap may still be growing, because a silent replica may still be admitting requests.
     Unknown,
 }
 
-/// The policies whose rows may be missing usage.
+/// The policies whose usage may be missing during a gap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GapPolicies {
     Only(BTreeSet<Arc<str>>),
@@ -168,10 +174,11 @@ impl UsageGaps {
         self.gaps.iter()
     }
 
-    /// The gaps that mark this row.
+    /// The gaps during which this usage row may have lost usage.
     ///
-    /// The window of prepaid credit never ends. So its row has only the gaps that overlap the times `asked`
-    /// for. Without a start, that is the policy's `keep` before cluster time `now`.
+    /// The window of prepaid credit never ends. So its row has only the gaps that overlap the `asked` start
+    /// and end. The start defaults to the policy's retention time (`keep`) before the end or cluster time
+    /// `now`, whichever is earlier.
     pub fn marking<'a>(
         &'a self,
         row: &'a UsageRow<'_>,
@@ -266,7 +273,8 @@ impl UsageGaps {
         });
     }
 
-    /// Lowers every time to the cluster time `now`. A gap from the future would mark rows until then.
+    /// Handles a set-back of cluster time: lowers every later time to `now`. A gap that ends in the future
+    /// would otherwise mark usage rows until then.
     pub(super) fn set_back(&mut self, now: Micros) {
         for gap in Arc::make_mut(&mut self.gaps) {
             (gap.start, gap.noted_at) = (gap.start.min(now), gap.noted_at.min(now));
@@ -279,7 +287,7 @@ impl UsageGaps {
         }
     }
 
-    /// The policies that have stopped keeping usage in this `place` since a cluster time.
+    /// The policies that have stopped counting usage in this `place` at or after the cluster time `since`.
     pub(super) fn formerly_in(&self, place: UsageLocation, since: Micros) -> impl Iterator<Item = &Arc<str>> {
         let former = self.former.iter().filter(move |((_, of), until)| *of == place && since <= **until);
         former.map(|((name, _), _)| name)
@@ -290,7 +298,8 @@ impl UsageGaps {
         self.former.get(&(Arc::clone(policy), UsageLocation::Store)).copied()
     }
 
-    /// Notes that a policy stops keeping usage in a place `now`. No new gap begins before `final_until`.
+    /// Records that a policy stops counting usage in the store or in backlogs at cluster time `now`. No new
+    /// gap begins before `final_until`, so older records may be dropped.
     pub(super) fn note_former(&mut self, key: (Arc<str>, UsageLocation), now: Micros, final_until: Micros) {
         let former = Arc::make_mut(&mut self.former);
         if former.len() >= FORMER_MAX {

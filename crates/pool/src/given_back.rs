@@ -1,4 +1,7 @@
-//! What has been given back of the quotas' running windows. `apply/give_back.rs` explains it.
+//! Records the give-backs that concern quotas' running windows. `apply/give_back.rs` applies them.
+//!
+//! A *give-back* returns tokens that a quota has *withheld*: assumed spent after a data loss or a policy
+//! change. A *reserve* is the part of a bucket's limit that a region may spend without asking the pool.
 
 use super::entry::{REFILLS_MOVED_SHARES, RegionId};
 use super::policies::Policies;
@@ -10,7 +13,8 @@ use quorate_quota::policy::{Policy, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a give-back to a token bucket is remembered. Regions that read it later rely on the refill.
+/// How long a give-back to a token bucket is remembered. A region that has missed it for longer waits for the
+/// bucket's normal refill.
 const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
 
 /// The last give-back of each policy, by id, for as long as a window that it concerns is running.
@@ -26,10 +30,12 @@ pub(super) struct GivenBack {
 pub(super) struct GiveBackAmount {
     /// The cluster time of the give-back.
     pub(super) at: Micros,
-    /// The regions whose lost reserves the pool gets. Each applies to the windows that began by its time.
+    /// The regions whose stores have lost their reserves, which the pool gets instead. Each comes with a
+    /// cluster time, and applies to the windows that began by then.
     pub(super) reserves: Vec<(RegionId, Micros)>,
-    /// For buckets with usage: what lost stores had been allotted, less what they had used. The amount is
-    /// also negative for a bucket that a correction has refilled.
+    /// For buckets that keep usage: the tokens that stores had been granted before losing their data, minus
+    /// the usage that they had reported. May be negative, also for a bucket that an operator's correction has
+    /// refilled.
     pub(super) unused: BTreeMap<BucketId, Tokens>,
 }
 
@@ -58,7 +64,8 @@ impl GivenBack {
         self.give_backs.get(&policy)
     }
 
-    /// See [`GiveBackAmount::unused`].
+    /// The unspent tokens of lost stores that the policy's last give-back has added to the bucket. See
+    /// [`GiveBackAmount::unused`].
     pub(super) fn unused(&self, policy: u32, bucket: BucketId) -> Tokens {
         self.of(policy).and_then(|give_back| give_back.unused.get(&bucket)).copied().unwrap_or_default()
     }
@@ -79,13 +86,13 @@ impl GivenBack {
         self.counted_since.insert(policy, now);
     }
 
-    /// Whether the policy's usage covers all of the window that begins at `start`.
+    /// Whether the policy has kept usage for all of the window that begins at `start`.
     pub(super) fn has_counted(&self, policy: u32, start: Micros) -> bool {
         self.counted_since.get(&policy).is_none_or(|since| *since < start)
     }
 
-    /// Moves give-backs from after cluster time `now` to just before it, so that they precede the losses
-    /// until then and can be made again.
+    /// Handles a set-back of cluster time: redates later give-backs to just before `now`. They then precede
+    /// the data losses that are redated to `now`, so those can be given back again.
     pub(super) fn set_back(&mut self, now: Micros) {
         for give_back in self.give_backs.values_mut() {
             give_back.at = give_back.at.min(now - Micros(1));

@@ -1,4 +1,5 @@
-//! The history of changes to each customer. Each has its own cap, so an import displaces no other history.
+//! Each customer's *history*: the log of its changes, top-ups and bucket corrections. Each customer has its
+//! own cap on events, so a bulk import does not push out other customers' histories.
 
 use super::audit_trail;
 use super::customers::CustomerEventKind;
@@ -8,16 +9,16 @@ use quorate_quota::customers::{CustomerId, SharedMap};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The most entries of one customer.
+/// The most events in one customer's history.
 pub const HISTORY_MAX: usize = 50;
-/// The most entries of all customers together. Beyond that, the oldest go.
+/// The most events in all customers' histories together. Beyond that, the oldest are dropped.
 const ENTRIES_MAX: usize = 4_000_000;
 
-/// One entry of a customer's history.
+/// One event in the log of changes to a customer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HistoryChange {
     Made(CustomerEventKind),
-    /// A top-up or restart came again with its id, and changed nothing.
+    /// A top-up or restart was sent again with the same id, and changed nothing.
     Repeated(Box<CustomerEventKind>),
     Corrected(Box<Corrected>),
 }
@@ -26,22 +27,25 @@ pub enum HistoryChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corrected {
     pub policy: String,
-    /// The bucket's keys and values. This and `left` are as in a [`ResetNote`](super::ResetNote).
+    /// The bucket's keys and values, as in a [`ResetNote`](super::ResetNote).
     pub values: String,
+    /// The tokens that the operator has left in the bucket. `None` means the full limit.
     pub left: Option<Tokens>,
 }
 
-/// All customers' histories. Empty below feature level 11. Clones are cheap.
+/// The log of changes to each customer. Empty below feature level 11. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Histories {
-    /// The entries by customer and entry number, each with the key of its note.
+    /// The events by customer and event number, each with the key of its note in `notes`.
     entries: SharedMap<(CustomerId, u64), (HistoryChange, u64)>,
-    /// The customer of each entry number.
+    /// The customer of each event number.
     customers: SharedMap<u64, CustomerId>,
-    /// The notes, each with the number of entries that share it, as those of an import do.
+    /// Who made the changes and why. Each note has the number of events that share it, as those of one import
+    /// do.
     notes: SharedMap<u64, (Arc<ChangeNote>, u64)>,
     last_number: u64,
-    /// The anchor that the last restart of a registered customer has set.
+    /// For each registered customer whose windows were restarted: the start time (anchor) that the last
+    /// restart gave them.
     pub(super) restart_anchors: SharedMap<CustomerId, Micros>,
 }
 
@@ -50,13 +54,13 @@ impl Histories {
         self.last_number > 0
     }
 
-    /// The customer's history, oldest first.
+    /// The changes to the customer, oldest first, each with who made it and why.
     pub(super) fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&HistoryChange, &ChangeNote)> {
         let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
         entries.filter_map(|(_, (change, note))| Some((change, &*self.notes.get(note)?.0)))
     }
 
-    /// Adds the `changes` that were made together.
+    /// Adds `changes` that were made together to their customers' histories, with one shared `note`.
     pub(super) fn add(
         &mut self,
         changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
@@ -79,8 +83,9 @@ impl Histories {
         }
     }
 
-    /// The number of the entry that `next` replaces. A repeat replaces the one before it, so that retries
-    /// push nothing else out.
+    /// The number of the customer's event that must be dropped for `next`, if any. A repeated request
+    /// replaces its previous repeat, so that retries push nothing else out. Otherwise a full history drops
+    /// its oldest event.
     fn entry_to_replace(&self, customer: CustomerId, next: &HistoryChange) -> Option<u64> {
         let all = Vec::from_iter(self.numbered(customer));
         let is_repeat = matches!(next, HistoryChange::Repeated(_));

@@ -1,7 +1,12 @@
-//! Follows the [`Layouts`] of the [sized](Policy::is_sized) policies.
+//! Keeps the [`Layouts`] of the [sized](Policy::is_sized) policies, whose limit can differ between buckets,
+//! as with customers' plans.
 //!
-//! For such policies, layouts take the place of the usable reserves in `policies.rs`, which hold for one size
-//! only. A quota whose windows end goes by its [schedule](super::schedules) instead.
+//! A *layout* is the rule that divides a limit of any size into the regions' reserves and the pool. After a
+//! change, the *former* layouts still cap the shares until no region can be using them. A policy change has
+//! *settled* once all regions have acknowledged it and older leases have expired.
+//!
+//! For sized policies, layouts take the place of the usable reserves in `policies.rs`, which hold for one
+//! size only. A quota whose windows end uses its [schedule](super::schedules) instead.
 
 use super::members::Members;
 use super::policies::Policies;
@@ -12,7 +17,8 @@ use quorate_quota::policy::{Layouts, Policy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The layouts by policy id. An entry lasts as long as its policy, which may get its customers back.
+/// The layouts by policy id. They stay as long as their policy, even if it stops being sized, since it may
+/// become so again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PolicyLayouts(BTreeMap<u32, Layouts>);
 
@@ -38,13 +44,13 @@ impl PolicyLayouts {
         }
     }
 
-    /// Lets the policies with these sorted ids start without former layouts.
+    /// Drops the layouts of the policies with these sorted ids, so that no former layout caps them.
     pub(super) fn forget(&mut self, ids: &[u32]) {
         self.0.retain(|id, _| ids.binary_search(id).is_err());
     }
 
-    /// Ends the former layouts of new windows, once all regions have given them up. `furthest` is the latest
-    /// time at which a region may have used them.
+    /// Stops applying former layouts to new windows, once the policy change has settled. `furthest` is the
+    /// latest time at which a region may have used those layouts.
     pub(super) fn settle_windows(&mut self, policies: &Policies, furthest: Option<Micros>) {
         self.0.retain(|id, _| policies.slot(*id).is_some());
         if let Some(furthest) = furthest.filter(|_| policies.is_settled()) {
@@ -52,13 +58,13 @@ impl PolicyLayouts {
         }
     }
 
-    /// Whether a former layout waits for Raft time to pass.
+    /// Whether any former layout still caps buckets without a window, and ends only as Raft time advances.
     pub(super) fn awaits_time(&self) -> bool {
         self.0.values().any(|layouts| layouts.is_capped(None))
     }
 
-    /// Ends the former layouts of the buckets without a window, after the `span` of their policy. That is
-    /// `None` while the policy's change has not settled.
+    /// Ends the former layouts of buckets without a window, once their policy's waiting time has passed.
+    /// `span` returns that time, or `None` while the policy's change has not settled.
     pub(super) fn settle(&mut self, now: Micros, span: impl Fn(u32) -> Option<Micros>) {
         for (id, layouts) in &mut self.0 {
             span(*id).into_iter().for_each(|span| layouts.settle(now, span));
@@ -74,7 +80,8 @@ impl PolicyLayouts {
         }
     }
 
-    /// Withholds all of the selected policies' limits until the next version has settled, as after a restore.
+    /// Treats the selected policies' limits as used up until the next policy version has settled, as a
+    /// restore from a backup needs.
     pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
         self.0.iter_mut().filter(|(id, _)| of_policy(**id)).for_each(|(_, layouts)| layouts.exhaust());
     }

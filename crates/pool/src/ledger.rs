@@ -1,8 +1,14 @@
-//! The ledger of one bucket: the pool's token level and a lease record for each requesting region.
+//! The *ledger* of one bucket: the tokens in its pool (the *level*), and a lease record for each region that
+//! has asked for some.
 //!
 //! At every log index, `counted reserves + liabilities + orphaned leases + free = limit`, and `free >= 0`.
-//! While a policy shrinks, `free` may be negative, and the pool grants nothing until it recovers.
-//! The same happens when a region is back whose lease the pool has not [counted](Ledger::counts).
+//! While a policy shrinks, `free` may be negative, and the pool grants nothing until it recovers. The same
+//! happens when an unreachable region returns whose lease the pool has not [counted](Ledger::counts).
+//!
+//! A record's *liability* is the most rate and burst that its region may be using. An *orphaned* lease is one
+//! that the region can no longer return, and which counts as in use until it expires. A lease's *kept part*
+//! stays usable while the region is cut off. In a *correction*, an operator sets how many tokens a bucket has
+//! left.
 
 use super::capacity::PoolCapacity;
 use super::entry::{EXPLAINS_SHORTAGES, KEEPS_BOOKS, LeaseRequest, RegionId};
@@ -25,7 +31,8 @@ pub enum Breach {
     Overcommitted,
     /// The level is negative or above the free burst.
     Level,
-    /// A record's offer or kept part is negative or above its liability.
+    /// A lease record's offer (what the region should hold) or kept part is negative, or more than the ledger
+    /// counts for the region.
     Offer,
     /// Answering a request created tokens.
     Tokens,
@@ -58,14 +65,14 @@ impl Ledger {
         leased.fold(whole, |(rate, burst), (r, b)| (rate - r, burst - b))
     }
 
-    /// Whether the pool counts the record's lease. False if its region is away, so that the others may use
-    /// it.
+    /// Whether the record's lease counts against the pool's capacity. False if its region is unreachable and
+    /// the policy lets the others use its part.
     pub(super) fn counts(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
         !capacity.ignores_lease_of(record.region, self.at)
     }
 
-    /// The rate and burst that this record withholds from other regions. For a region that is away, only the
-    /// slots that it is known to occupy.
+    /// The rate and burst that other regions cannot lease because of this record. If its lease does not
+    /// count, that is only the slots that the region is known to occupy.
     pub(super) fn liability(&self, capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> (Rate, Tokens) {
         if self.counts(capacity, record) { record.liability() } else { (Rate::ZERO, record.occupied()) }
     }
@@ -110,7 +117,8 @@ impl Ledger {
         self.accrue(capacity, raft_time.max(self.at));
         let (now, advisory_ttl) = (self.at, capacity.division.lease);
         let is_uncounted = |r: &LeaseRecord| capacity.ignores_lease_of(r.region, now);
-        // A debt outlasts the advisory fields, unless renewals repeat it.
+        // A reported debt stays after the record's demand has expired, unless the region repeats it with each
+        // renewal of its lease.
         let in_debt = |r: &LeaseRecord| match r.tied_incarnation() {
             _ if !r.has_debt() => false,
             Some(_) => r.debt_at(now, capacity).0.is_positive(),
@@ -136,7 +144,8 @@ impl Ledger {
         }
     }
 
-    /// Caps the level at the free burst. For permits and slots, the two are always equal.
+    /// Caps the pool's tokens at the unleased burst. For concurrency and sliding limits, the two are always
+    /// equal.
     pub(super) fn clip(&mut self, capacity: &PoolCapacity<'_>) {
         let (_, burst) = self.free(capacity);
         if capacity.has_no_tokens() {
@@ -161,8 +170,8 @@ impl Ledger {
     /// Takes back the rate, burst and tokens that a request releases. Returns `None` for a stale or duplicate
     /// request.
     ///
-    /// The request accounts for any lease in the store's current data, because the store has fenced the
-    /// daemon that took it. An older lease is orphaned.
+    /// The request speaks for any lease in the store's current data, even that of an earlier daemon, because
+    /// the store has fenced that daemon. A lease in lost data is orphaned.
     pub(super) fn release(
         &mut self,
         capacity: &PoolCapacity<'_>,
@@ -193,15 +202,15 @@ impl Ledger {
             expires = expires.max(until);
         }
         let held = request.held_burst.or_zero().min(record.burst);
-        // With a newer `seq`, the region promises never to install tokens that it has not read. A `read_seq`
-        // beyond the record means that the region lost track of them, so they are presumed spent.
+        // With a newer `seq`, the region promises never to use granted tokens that it has not read yet. A
+        // `read_seq` beyond the record means that the region lost track of them, so they are presumed spent.
         let unread = match (same_epoch && record.state.live, request.read_seq.cmp(&record.seq)) {
             (false, _) | (true, std::cmp::Ordering::Greater) => Tokens::ZERO,
             (true, std::cmp::Ordering::Equal) => record.granted - request.read_granted,
             (true, std::cmp::Ordering::Less) => record.granted,
         };
-        // Returned tokens cannot exceed the released burst, so a duplicate that outlives its tombstone adds
-        // nothing.
+        // Returned tokens cannot exceed the released burst. So a duplicate request adds nothing, even after
+        // the lease record that would recognize it is dropped.
         let most = if planted(Bug::TombstoneDroppedEarly) { Tokens::MAX } else { record.burst - held };
         // The pool has refilled the burst of a lease that has ended, so a delayed request for that lease
         // returns no tokens and keeps no unread ones. Otherwise burst that was granted since would be
@@ -223,8 +232,8 @@ impl Ledger {
         Some(Released { returned, kept, expires })
     }
 
-    /// Raises the kept part of the region's lease, as far as the other regions' kept parts leave room in
-    /// `all`.
+    /// Raises the part of the region's lease that stays usable while it is cut off. The kept parts of all
+    /// regions together are not raised beyond `all`.
     pub(super) fn keep(&mut self, region: RegionId, all: RateAndBurst) {
         let others = self.records.iter().filter(|record| record.region != region);
         let keepable = others.fold(all, |left, other| left.less(other.kept));
@@ -233,7 +242,7 @@ impl Ledger {
         }
     }
 
-    /// Checks that the ledger balances.
+    /// Checks that the pool's level and every lease record are within their bounds.
     pub(super) fn check(&self, capacity: &PoolCapacity<'_>) -> Result<(), Breach> {
         let (_, burst) = self.free(capacity);
         let negative = self.level.tokens < Tokens::ZERO && !capacity.windowed;
@@ -260,7 +269,8 @@ impl Ledger {
         }
     }
 
-    /// The next Raft time at which a lease or loan ends, or stops to count.
+    /// The next Raft time at which a lease or a loan of reserve ends, or a lease stops counting because its
+    /// region is unreachable.
     fn next_end(&self, capacity: &PoolCapacity<'_>) -> Option<Micros> {
         let loans = capacity.loans.valid_after(self.at).map(|loan| loan.until);
         let leases = self.records.iter().filter_map(LeaseRecord::timed_end);
@@ -279,26 +289,30 @@ impl Ledger {
     }
 }
 
-/// What the pool knows of a lease request's region.
+/// What the pool knows about the region that sent a lease request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestingRegion {
     /// False for a leaving region, which gets nothing.
     pub(super) is_active: bool,
-    /// The region's first epoch with its store's current dataset.
+    /// The first epoch in which the region's store had its current data. Leases of earlier epochs were lost
+    /// with older data.
     pub(super) since: u64,
-    /// The region prepared the request in another incarnation than its record's, so that lease has ended.
+    /// The request is about a lease that has ended: the region's liveness was interrupted between that lease
+    /// and the one on record.
     pub(super) is_for_ended_lease: bool,
     pub(super) correction: PendingCorrection,
 }
 
-/// A correction that the sender has yet to take. The pool discards the tokens that its target includes.
+/// Whether the requesting region has yet to apply an operator's correction of the bucket. The pool discards
+/// returned tokens that the correction's target already includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PendingCorrection {
     None,
-    /// The correction precedes the region's last grant. Its target includes only what the region returns.
+    /// The correction came before the region's last grant. The pool discards only the tokens that the region
+    /// returns.
     BeforeGrant,
-    /// The correction follows the region's last grant. Its target also includes granted tokens that are
-    /// unread.
+    /// The correction came after the region's last grant. The pool also discards granted tokens that the
+    /// region has not read.
     AfterGrant,
 }
 
@@ -307,10 +321,10 @@ pub(super) enum PendingCorrection {
 pub(super) struct Released {
     /// Tokens added to the pool's level, before clipping.
     pub(super) returned: Tokens,
-    /// Unread tokens within the burst that the region keeps, such as those of a reset. The answer grants them
-    /// again.
+    /// Granted tokens that the region has not read, and that fit within the burst that it keeps, such as
+    /// those of a reset. The answer grants them again.
     pub(super) kept: Tokens,
-    /// The region may use its previous lease until this time, whatever the answer says.
+    /// The region may use its previous lease until this Raft time, whatever the pool answers.
     pub(super) expires: Micros,
 }
 

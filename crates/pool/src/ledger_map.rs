@@ -1,4 +1,5 @@
-//! A copy-on-write map from buckets to ledgers.
+//! A copy-on-write map from buckets to their ledgers (the records of who has leased what). It is a tree of
+//! *shards*, each with sixteen *leaves*.
 //!
 //! Snapshots are written from a clone of the pool. A deep copy of a million ledgers would block the log for a
 //! second. Cloning this map only increments a few thousand reference counts. A write to a shared shard copies
@@ -78,7 +79,8 @@ impl<T: Clone + Default> LedgerMap<T> {
         Arc::make_mut(leaf).0.get_mut(at).map(|(_, ledger)| &mut **ledger)
     }
 
-    /// Always returns `Some`. The `Option` avoids indexing that could panic.
+    /// The bucket's value, which is inserted if absent. Always returns `Some`: the `Option` avoids indexing
+    /// that could panic.
     pub(super) fn get_or_insert_with(&mut self, bucket: BucketId, new: impl FnOnce() -> T) -> Option<&mut T> {
         let (key, leaf) = locate(&bucket);
         let shard = Arc::make_mut(self.shards.entry(key).or_default());

@@ -1,4 +1,6 @@
-//! The part of the pool that knows what each region holds of each bucket.
+//! The ledgers of all buckets. A *ledger* records which region holds how much of one bucket's pool.
+//!
+//! A *free user* is a tenant that is not a registered customer.
 
 mod evict;
 
@@ -20,11 +22,11 @@ use quorate_quota::calendar::Window;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets with a ledger below [`KEEPS_ROOM`]. For further buckets the pool refuses lease requests,
-/// and regions use only their reserves.
+/// The most buckets with a ledger, below the feature level [`KEEPS_ROOM`]. For further buckets the pool
+/// refuses lease requests, and regions use only their reserves.
 pub const BUCKETS_MAX: usize = 4_000_000;
-/// The caps on ledgers from `KEEPS_ROOM` on. Beyond the first, regions request no ledger for a free user.
-/// Beyond the second, the pool refuses any.
+/// The two caps on the number of ledgers from feature level `KEEPS_ROOM` on. Beyond the first, regions
+/// request no ledger for a free user. Beyond the second, the pool refuses every new ledger.
 const LEDGERS_MAX: (usize, usize) = (20_000_000, 24_000_000);
 
 /// The cap on ledgers for free users, and the cap including those of customers.
@@ -41,11 +43,13 @@ pub struct Ledgers {
     pub(super) windows: BTreeMap<BucketId, LedgerWindow>,
     /// The eviction scan resumes after this bucket.
     pub(super) evict_after: Option<BucketId>,
+    /// The tokens that regions get in every window of a short quota without asking.
     pub(super) standing: StandingAllotments,
     pub(super) resets: Resets,
+    /// The quota tokens that regions' stores have lost with their data.
     pub(super) lost: LostAllotments,
-    /// The scan for lost allotments that follows a data loss, while it runs. It is serialized separately,
-    /// near the end of a snapshot.
+    /// The scan that looks for a region's lost quota tokens after a data loss, while it runs. It is
+    /// serialized separately, near the end of a snapshot.
     #[serde(skip)]
     pub(super) loss_scan: Option<LossScan>,
 }

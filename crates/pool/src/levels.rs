@@ -1,4 +1,5 @@
-//! Keeps operations out of the log that a member of an earlier release could not read.
+//! Finds the *feature level* that an operation needs, to keep it out of the Raft log while a node of an
+//! earlier release could not read it.
 
 use super::compression::expand;
 use super::entry::{
@@ -12,7 +13,8 @@ use std::collections::BTreeSet;
 impl Op {
     /// The feature level that every member needs to apply this operation, with all policies in it.
     ///
-    /// [`Self::feature_level`] does not look into changes with a note, and released logs replay by that.
+    /// [`Self::feature_level`] ignores the policies inside `ChangePolicies` and `FollowGateway`. It must stay
+    /// so, because the logs of earlier releases are replayed by it.
     #[must_use]
     pub fn level_to_propose(&self) -> u32 {
         let change = match self {

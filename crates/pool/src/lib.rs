@@ -15,6 +15,10 @@
 //! A part reads only those above it. `apply` and `restore` change them, `allocate` answers a lease request
 //! against one ledger, and `api` and `query` read. `wire` converts stored forms to today's types, and
 //! `legacy` applies what only earlier releases wrote.
+//!
+//! A *ledger* records which region holds how much of one bucket's pool. A *reserve* is the part of a bucket's
+//! limit that a region may spend without asking the pool. A *holder* is a region that may hold part of a
+//! limit. A *usage row* is what one bucket has used in one window, for billing.
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::arithmetic_side_effects, clippy::as_conversions, clippy::unwrap_used))]
@@ -184,19 +188,21 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// The number of ledgers, customers and rows of usage, which make up nearly all of a snapshot.
+    /// The total number of ledgers, customers and usage rows, which make up nearly all of a snapshot.
     #[must_use]
     pub fn size(&self) -> usize {
         self.ledgers.count().saturating_add(self.customers().size()).saturating_add(self.usage.size())
     }
 
-    /// The number of ledgers from which regions should request no more for free users.
+    /// The number of ledgers at which regions should stop requesting new ones for tenants that are not
+    /// registered customers.
     #[must_use]
     pub fn ledgers_max(&self) -> usize {
         ledgers::ledger_caps(&self.cluster).0
     }
 
-    /// Whose bucket this is, under the policy with this id.
+    /// Whether the bucket belongs to a registered customer, to a further key of one, or to an unregistered
+    /// name, under the policy with this id.
     #[must_use]
     pub fn tenant(&self, policy: u32, bucket: BucketId) -> Tenant {
         let policy = self.limits.policies.policy(policy);

@@ -1,4 +1,11 @@
-//! The part of the pool that says what each holder may have of a bucket. It knows nothing of what they use.
+//! Determines each bucket's limit, and how it is divided between the regions' reserves and the pool. It knows
+//! nothing of what is leased or spent.
+//!
+//! A *reserve* is the part of a bucket's limit that a region may spend without asking the pool. A *layout* is
+//! the rule that divides a limit of any size into the regions' reserves and the pool. In a *correction*, an
+//! operator sets how many tokens a bucket has left. A *give-back* returns tokens that a quota has *withheld*:
+//! assumed spent after a data loss or a policy change. A policy change has *settled* once all regions have
+//! acknowledged it and older leases have expired.
 
 use super::books::{Books, PendingGiveBack};
 use super::calendars::LateRegions;
@@ -29,27 +36,31 @@ use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The policies, customers and adjustments that determine each bucket's limit. Even if regions go by
-/// different past states, a bucket's holders together have at most its largest limit among those states, plus
-/// what operators have added.
+/// The policies, customers and adjustments that determine each bucket's limit. Regions may act on different
+/// past versions of this state. Even so, the regions and the pool together have at most a bucket's largest
+/// limit among those versions, plus what operators have added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     pub(super) policies: Policies,
     #[serde(with = "customers::with_credits")]
     pub(super) customers: CustomerTable,
-    /// The quotas' schedules. A quota has a schedule or `caps`, never both.
+    /// For each quota, which layout applies to which windows. A quota has a schedule or `caps`, never both.
     pub(super) schedules: Schedules,
     pub(super) layouts: PolicyLayouts,
+    /// The regions that have missed a change of a quota's time zone.
     pub(super) late_regions: LateRegions,
     pub(super) former_ttls: FormerTtls,
+    /// The removed quotas whose windows have yet to end.
     pub(super) retired: Retired,
     /// Operators' corrections. They adjust only windows that have a ledger.
     pub(super) corrections: Corrections,
     pub(super) given_back: GivenBack,
+    /// The caps that releases up to 0.3.0 put on a changed quota's shares.
     pub(super) caps: Caps,
+    /// The rate that regions lent from their reserves, in earlier releases.
     pub(super) loans: Loans,
-    /// The tokens that were added to buckets to balance their books. Serialized separately, near the end of a
-    /// snapshot.
+    /// The tokens that were added to buckets so that they agree with their usage. Serialized separately, near
+    /// the end of a snapshot.
     #[serde(skip)]
     pub(super) books: Books,
 }
@@ -168,13 +179,14 @@ impl Limits {
         Some(capacity)
     }
 
-    /// What corrections and the books have added to a bucket's pool. It may be negative.
+    /// The tokens that operators' corrections and reconciliation with usage have added to a bucket's pool.
+    /// May be negative.
     pub(super) fn added(&self, id: u32, bucket: BucketId) -> Tokens {
         let booked = self.books.added(bucket) + self.books.pending(id, bucket).unwrap_or_default();
         self.corrections.added(&bucket) + booked
     }
 
-    /// What a region may use of the bucket that has this `capacity`.
+    /// The region's reserve of the bucket whose pool has this `capacity`.
     pub(super) fn reserve(&self, capacity: &PoolCapacity<'_>, region: RegionId) -> Share {
         match capacity.divided {
             DivisionRule::ByLayout => capacity.share_of(region),
@@ -196,8 +208,9 @@ impl Limits {
         }
     }
 
-    /// A cluster time, and the reserve that replaces [`Self::usable_reserve`] in windows that began before
-    /// it. `now` is the region's own cluster time, since its log may be behind.
+    /// A lower reserve for the region in some quota windows, if there is one. Returns a cluster time, and the
+    /// reserve that replaces [`Self::usable_reserve`] in windows that began before it. `now` is the region's
+    /// own cluster time, since its log may be behind.
     #[must_use]
     pub fn capped_reserve(&self, id: u32, me: RegionId, now: Option<Micros>) -> Option<(Micros, Share)> {
         let slot = self.policies.slot(id)?;
@@ -229,8 +242,9 @@ impl Limits {
         }
     }
 
-    /// The revision whose standing allotments regions may use in this window, if any. A change of the policy
-    /// ends them all, and may leave the windows that have begun less than the pool's share.
+    /// The policy revision whose *standing allotments* (tokens granted for every window in advance) regions
+    /// may use in this window, if any. A change of the policy ends them all, because windows that have begun
+    /// may then have a smaller pool.
     pub(super) fn standing_revision(&self, slot: &PolicySlot, window: Window) -> Option<DivisionVersion> {
         let is_capped = self.caps.capped_before(slot.id).is_some_and(|before| window.start < before);
         let is_newest =
@@ -247,13 +261,14 @@ impl Limits {
         now.max(self.former_ttls.lifetime(policy, raft_time))
     }
 
-    /// The cluster time at which the quota last gave back what it withheld.
+    /// The cluster time of the policy's last give-back of withheld tokens.
     #[must_use]
     pub fn given_back_at(&self, policy: u32) -> Option<Micros> {
         self.given_back.of(policy).map(|give_back| give_back.at)
     }
 
-    /// The largest share that the region has had of a changed quota, and in which windows.
+    /// The largest reserve that the region has had under a quota's earlier sizes, and the windows to which
+    /// that applies.
     #[must_use]
     pub fn largest_share(&self, policy: u32, region: RegionId) -> Option<(WindowsUntil, Tokens)> {
         let scheduled = self.schedules.largest_share(self.policies.slot(policy)?, region);
@@ -262,23 +277,23 @@ impl Limits {
         })
     }
 
-    /// Whether a customer has windows of its own.
+    /// Whether any customer's quota windows start at a time of its own instead of following the calendar.
     #[must_use]
     pub fn has_anchors(&self) -> bool {
         self.customers.has_anchors()
     }
 
-    /// How the sized policies divide their limits, by policy id.
+    /// The layouts of the policies whose limit can differ between buckets, by policy id.
     #[must_use]
     pub fn layouts(&self) -> &BTreeMap<u32, Layouts> {
         self.layouts.all()
     }
 }
 
-/// Changes.
+/// The methods that change the limits.
 impl Limits {
-    /// Makes a new version with `change`, and lets the layouts follow it. The caller must advance all
-    /// ledgers before and after.
+    /// Creates a policy version with `change`, and updates the layouts and schedules to match. The caller
+    /// must bring all ledgers up to date before and after.
     pub(super) fn change(&mut self, cluster: &Cluster, change: impl FnOnce(&mut Policies)) {
         let before = Caps::before_change(&self.policies, &self.schedules);
         change(&mut self.policies);
@@ -289,7 +304,8 @@ impl Limits {
         self.follow_reserves(None);
     }
 
-    /// Gives a schedule to each quota whose running windows have had only its present layout.
+    /// Starts a schedule (a layout for each window) for each quota that has none, if all its running windows
+    /// have had its present layout.
     pub(super) fn start_schedules(&mut self, cluster: &Cluster) {
         if cluster.feature_level() < SCHEDULES_LAYOUTS || planted(Bug::WindowCapped) {
             return;
@@ -335,7 +351,7 @@ impl Limits {
         self.customers.set_back(now);
     }
 
-    /// Gives back what a quota withholds of its running windows.
+    /// Returns the tokens that a quota has assumed spent in its running windows.
     pub(super) fn give_back(&mut self, id: u32, give_back: GiveBackAmount) {
         self.caps.give_back(id, &self.policies);
         self.layouts.give_back(id);

@@ -1,13 +1,14 @@
-//! The liveness of regions: one deadline for all leases that a region holds of token buckets, as keys hang on
-//! one lease in etcd (also: volume leases, Yin and others, 1999).
+//! The *liveness* of regions: one deadline for all leases that a region holds of token buckets. The region
+//! keeps renewing it, much as many keys depend on one lease in etcd (also: volume leases, Yin and others,
+//! 1999).
 //!
-//! A lease belongs to the [`Incarnation`] in which it was granted. An incarnation ends when its liveness
-//! lapses, when the store has other data, and at a restore. Its leases then end at its last deadline,
-//! or once nobody can use the lost data. Each ledger finds that out when it is next advanced, so nothing
-//! walks over them.
+//! An [`Incarnation`] is one unbroken stretch of liveness, and a lease belongs to the one in which it was
+//! granted. An incarnation ends when the deadline passes (it *lapses*), when the region's store loses its
+//! data, and at a restore. Its leases then end at its last deadline, or once nobody can use the lost data.
+//! Each bucket notices that when it is next used, so no scan is needed.
 //!
-//! The *kept part* of a lease is tied to an [`IncarnationRun`] of incarnations in the same way. A run
-//! outlasts a lapse by an hour.
+//! The *kept part* of a lease stays usable while the region is cut off. It is tied in the same way to a *run*
+//! of incarnations ([`IncarnationRun`]), which outlasts a lapse by an hour.
 
 use super::entry::{RegionId, RenewLiveness};
 use super::presence::Presence;
@@ -22,14 +23,16 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LivenessTable {
     pub(super) lives: BTreeMap<RegionId, RegionLiveness>,
-    /// Empty below feature level 7.
+    /// Each region's run of incarnations, which says how long the kept parts of its leases last. Empty below
+    /// feature level 7.
     runs: BTreeMap<RegionId, IncarnationRun>,
-    /// Which regions are away. It is serialized with the cluster, which knows the feature level.
+    /// Which regions are overdue to renew. It is serialized with the cluster, which knows the feature level.
     #[serde(skip)]
     pub(super) presence: Presence,
 }
 
-/// A region's incarnations on one dataset, with less than [`KEPT_IN_POOL`] between any two.
+/// A series of a region's incarnations with no data loss, and with pauses shorter than [`KEPT_IN_POOL`]. The
+/// kept parts of leases last as long as the run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct IncarnationRun {
     /// The run's first incarnation, and its deadline in Raft time. `None` once the run has ended.
@@ -74,7 +77,8 @@ struct Renewal {
     epoch: u64,
     /// The deadline in Raft time.
     until: Micros,
-    /// The deadline in the store time of `epoch`. It passes before the one in Raft time.
+    /// The deadline by the clock of the region's store, valid in `epoch`. It passes before the deadline in
+    /// Raft time.
     store_until: Micros,
 }
 
@@ -90,8 +94,8 @@ impl RegionLiveness {
 impl LivenessTable {
     /// Applies a renewal of the region's current `epoch`.
     pub(super) fn renew(&mut self, op: &RenewLiveness, epoch: u64, raft_time: Micros) {
-        // Counting on from the store's clock keeps a cluster that is founded anew from renewing the leases
-        // that its predecessor left in the store.
+        // The first incarnation's number comes from the store's clock. So a newly founded cluster cannot
+        // renew the leases that an earlier cluster left in the store.
         let incarnation = Incarnation::numbered(op.sent.ceil_seconds().unsigned_abs());
         let first = RegionLiveness { incarnation, renewed: None, former_until: Micros::ZERO };
         let life = self.lives.entry(op.region).or_insert(first);
@@ -107,7 +111,7 @@ impl LivenessTable {
         life.renewed = Some(Renewal { epoch, until, store_until });
     }
 
-    /// Begins or continues the run of a region that has just renewed.
+    /// Starts or extends the run of incarnations of a region that has just renewed its liveness.
     pub(super) fn extend_run(&mut self, region: RegionId) {
         let Some(incarnation) = self.incarnation(region) else { return };
         let until = self.deadline(region, incarnation) + KEPT_IN_POOL;
@@ -130,7 +134,7 @@ impl LivenessTable {
         }
     }
 
-    /// Ends the region's incarnation and run, because its store has other data.
+    /// Ends the region's incarnation and run, because its store has lost its data.
     pub(super) fn lose(&mut self, region: RegionId) {
         self.end_run(region);
         if let Some(life) = self.lives.get_mut(&region) {
@@ -141,7 +145,8 @@ impl LivenessTable {
         }
     }
 
-    /// Notes that nobody uses the region's former data after the Raft time `last`.
+    /// Ends the kept parts of the region's earlier leases by the Raft time `last`, after which no daemon uses
+    /// its lost data.
     pub(super) fn end_former_runs(&mut self, region: RegionId, last: Micros) {
         self.runs.entry(region).and_modify(|run| run.former_until = run.former_until.min(last));
     }
@@ -156,6 +161,7 @@ impl LivenessTable {
         self.runs.entry(region).and_modify(IncarnationRun::end);
     }
 
+    /// Whether the region's leases from this `incarnation` are valid, reduced to their kept parts, or ended.
     pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> IncarnationFate {
         if self.incarnation(region) == Some(incarnation) {
             return IncarnationFate::Live;
@@ -186,7 +192,8 @@ impl LivenessTable {
         self.lives.get(&region).filter(|life| life.renewed.is_none()).map(|life| life.former_until)
     }
 
-    /// The deadline for the region's store, once the region has renewed in `epoch`.
+    /// The deadline until which the region's store may use its leases. `None` until the region has renewed in
+    /// `epoch`.
     pub(super) fn for_store(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
         let life = self.lives.get(&region)?;
         let renewal = life.renewed.filter(|renewal| renewal.epoch == epoch)?;
@@ -201,12 +208,13 @@ impl LivenessTable {
         renewal.map_or(life.former_until, |renewal| renewal.until)
     }
 
-    /// The Raft time at which the region's run ends, unless it renews its liveness.
+    /// The Raft time at which the kept parts of the region's leases end, unless it renews its liveness.
     pub(super) fn run_end(&self, region: RegionId) -> Option<Micros> {
         Some(self.runs.get(&region)?.current?.1)
     }
 
-    /// The Raft time by which everything has ended that the region can no longer return.
+    /// The Raft time by which the leases of the region's earlier incarnations and runs have all ended. The
+    /// region can no longer return those.
     pub(super) fn former_until(&self, region: RegionId) -> Micros {
         let kept = self.runs.get(&region).map_or(Micros::ZERO, |run| run.former_until);
         self.lives.get(&region).map_or(Micros::ZERO, |life| life.former_until).max(kept)

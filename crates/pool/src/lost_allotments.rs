@@ -1,8 +1,12 @@
-//! The unspent allotments of quotas, and of prepaid credit, that a store has lost with its data.
+//! Tracks the unspent *allotments* (leased tokens of quotas and prepaid credit) that a region's store has
+//! lost with its data.
 //!
-//! They count as spent. But the region's record keeps what it showed as unspent, as an endless orphan, until
-//! it is given back. What the region had returned of its reserve is a negative orphan, so that the pool keeps
-//! room for those tokens.
+//! The lost tokens count as spent until they are given back. Meanwhile the region's lease record *sets them
+//! aside* as an *orphan*, a lease that the region cannot return, with no expiry. Tokens that the region had
+//! returned from its reserve become a negative orphan, so that the pool keeps room for them.
+//!
+//! A *ledger* records which region holds how much of one bucket's pool. A *reserve* is the part of a bucket's
+//! limit that a region may spend without asking the pool.
 
 use super::capacity::PoolCapacity;
 use super::cluster::Cluster;
@@ -22,14 +26,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A summary of the allotments that stores have lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LostAllotments {
-    /// By policy id, so that telling what is withheld needs no scan of the ledgers.
+    /// Each policy's largest loss in any bucket, by policy id. With it, reporting the withheld tokens needs
+    /// no scan of the ledgers.
     worst: BTreeMap<u32, WorstShortfall>,
-    /// For each bucket, the withheld tokens that are accounted for, and so are not given back: its records
-    /// showed them as spent, or a correction has replaced them. Only for buckets with a ledger.
+    /// For each bucket with a ledger: the tokens that are assumed spent and must not be given back. Either
+    /// its lease records showed them as really spent, or an operator's correction has replaced them.
     accounted_for: LedgerMap<Tokens>,
 }
 
-/// The bucket that lacks the largest part of its quota.
+/// The loss of the bucket that has lost the largest fraction of its quota, among a policy's buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct WorstShortfall {
     /// The lost tokens, scaled to a bucket with the policy's default limit.
@@ -39,8 +44,8 @@ struct WorstShortfall {
 }
 
 impl LostAllotments {
-    /// The most lost allotments of any of the policy's buckets at cluster time `now`, scaled to the policy's
-    /// default limit.
+    /// The largest loss of tokens in any of the policy's buckets at cluster time `now`, scaled to the
+    /// policy's default limit.
     pub(super) fn of(&self, policy: u32, now: Micros) -> Tokens {
         self.worst.get(&policy).filter(|worst| now < worst.until).map_or(Tokens::ZERO, |worst| worst.tokens)
     }
@@ -77,12 +82,13 @@ impl LostAllotments {
     }
 }
 
-/// A scan of all ledgers that sets aside the allotments of lost datasets. A ledger that is read or used
+/// A scan of all ledgers that sets aside the tokens which stores have lost. A ledger that is read or used
 /// before the scan reaches it is processed at that moment. Processing it again changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LossScan {
     /// The regions that have lost data, each with the first epoch of its new data.
     since: BTreeMap<RegionId, u64>,
+    /// The scan resumes after this bucket.
     after: Option<BucketId>,
 }
 
@@ -91,8 +97,8 @@ impl LossScan {
         self.since.get(&record.region).is_some_and(|since| record.epoch < *since)
     }
 
-    /// The reserve tokens that the records of lost datasets show as spent, for a quota with long windows.
-    /// Below feature level 8, that includes what they had returned.
+    /// For a quota with long windows: the tokens that regions had spent of their reserves before they lost
+    /// their data, by their lease records. Below feature level 8, that includes what they had returned.
     pub(super) fn spent_reserves(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
         let keeps_returns = capacity.feature_level >= RECOVERS_LOSSES;
         let spent = |record: &LeaseRecord| {
@@ -102,7 +108,7 @@ impl LossScan {
         ledger.records.iter().filter(|of| self.is_lost(of) && is_budget(capacity.slot)).map(spent).sum()
     }
 
-    /// Moves the unspent allotments of lost datasets in this ledger to the records' endless orphans.
+    /// Sets aside the unspent tokens in this ledger's lease records that belong to lost data.
     pub(super) fn set_aside(&self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
         if !keeps_losses(capacity.slot, capacity.feature_level) {
             return;
@@ -134,7 +140,7 @@ impl Ledgers {
     pub(super) fn lose_allotments(&mut self, (limits, cluster): (&Limits, &Cluster), region: RegionId) {
         let (most, loss_scan) =
             (step(WALK_SCAN_MAX, cluster.feature_level()), self.loss_scan.get_or_insert_default());
-        // If this step is the only one, all of the region's records are of the lost data.
+        // If the scan finishes in this first step, no record can belong to the region's new data yet.
         let since = cluster.datasets.first_epoch(region).filter(|_| self.buckets.len() >= most);
         loss_scan.since.insert(region, since.unwrap_or(u64::MAX));
         loss_scan.after = None;
@@ -184,8 +190,8 @@ impl Ledgers {
         self.lost.worst = before.worst.into_iter().filter(|(policy, _)| spared.contains(policy)).collect();
     }
 
-    /// Puts a bucket's lost allotments back into its pool, with those of the records that are `stale`.
-    /// Returns how many tokens that is.
+    /// Puts a bucket's lost allotments back into its pool, together with the unspent tokens of the lease
+    /// records that `stale` selects. Returns the number of tokens.
     pub(super) fn free_lost(
         &mut self,
         (policy, bucket): (u32, BucketId),
@@ -201,6 +207,7 @@ impl Ledgers {
 }
 
 impl LeaseRecord {
+    /// The tokens that this record has set aside after a data loss.
     pub(super) fn lost(&self) -> Option<OrphanedLease> {
         self.extra.orphan().filter(|orphan| orphan.until == Micros::MAX)
     }
@@ -211,8 +218,8 @@ impl LeaseRecord {
         Some(lost)
     }
 
-    /// Caps the negative orphan at the region's `reserve`, which shrinks with a lowered quota. Returns the
-    /// tokens that the pool must give up.
+    /// Caps the tokens that a region had returned before its data loss at its `reserve`, which shrinks when a
+    /// quota is lowered. Returns the excess, which the pool must give up.
     pub(super) fn fit_lost_return(&mut self, reserve: Tokens) -> Tokens {
         let Some(orphan) = self.extra.orphan_mut() else { return Tokens::ZERO };
         let excess = (-orphan.burst - reserve).or_zero();
@@ -220,7 +227,7 @@ impl LeaseRecord {
         excess
     }
 
-    /// Sets aside what the record shows as unspent beyond the `reserve`. A debt stays.
+    /// Marks as lost the tokens that the record shows as unspent beyond the `reserve`. A debt stays.
     pub(super) fn lose_beyond(&mut self, reserve: Tokens) {
         let unspent = (self.balance() - reserve).min(self.burst).or_zero();
         self.set_stated_balance(self.stated_balance().min(Tokens::ZERO));
@@ -228,7 +235,8 @@ impl LeaseRecord {
         self.set_aside(unspent);
     }
 
-    /// Moves these `tokens` of the allotment to the endless orphan, which outlasts the region's next request.
+    /// Moves `tokens` from the region's allotment to the record's lost tokens, which stay after the region's
+    /// next request.
     fn set_aside(&mut self, tokens: Tokens) {
         if tokens != Tokens::ZERO {
             self.burst -= tokens;

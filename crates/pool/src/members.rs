@@ -1,8 +1,10 @@
-//! Cluster membership and epochs.
+//! The cluster's members and their epochs. A *member* is a region's Raft node, or a *witness*, which only
+//! votes. An *epoch* numbers one daemon's use of its region's store, and grows when either of them restarts
+//! or loses state.
 //!
-//! A name keeps its [`RegionId`] forever. A returning region continues its epoch count, so the pool ignores
-//! messages from its earlier incarnation. It gets a new Raft node id, because a node that lost its disk must
-//! not vote under its old identity.
+//! A name keeps its [`RegionId`] forever. A region that is removed and added again continues its epoch count,
+//! so the pool ignores its messages from before. It gets a new Raft node id, because a node that lost its
+//! disk must not vote under its old identity.
 
 use super::entry::RegionId;
 use quorate_quota::policy::{Layout, Policy, RegionName};
@@ -44,7 +46,7 @@ pub enum MemberPhase {
 pub struct Member {
     pub id: RegionId,
     pub name: RegionName,
-    /// The Raft node id, which differs for each incarnation.
+    /// The Raft node id. A region gets a new one each time it is added.
     pub node: u64,
     pub phase: MemberPhase,
     /// A witness votes, but has no share of any limit and serves no callers.
@@ -52,6 +54,7 @@ pub struct Member {
 }
 
 impl Member {
+    /// Whether the member is an active region that serves callers, and not a witness.
     pub(super) fn serves(&self) -> bool {
         self.phase == MemberPhase::Active && !self.witness
     }
@@ -104,7 +107,7 @@ impl Members {
         (0_u16..).map_while(|i| self.get(RegionId(i)))
     }
 
-    /// The regions that may hold part of a limit.
+    /// The regions that may hold part of a limit: all members except witnesses and removed regions.
     pub(super) fn holders(&self) -> impl Iterator<Item = Member> {
         self.all().filter(|member| member.phase != MemberPhase::Removed && !member.witness)
     }
@@ -181,7 +184,7 @@ impl Members {
         self.retire(id);
     }
 
-    /// Takes the region's share away from `version` on.
+    /// Marks the region as leaving: it has no share of any limit from this policy `version` on.
     pub(super) fn leave(&mut self, id: RegionId, version: u64) {
         if let Some(state) = self.state_mut(id) {
             state.phase = MemberPhase::Leaving { version };
@@ -195,7 +198,8 @@ impl Members {
         }
     }
 
-    /// Removes and returns the leaving regions whose departure has settled.
+    /// Removes the leaving regions whose departure is in a policy version up to `settled`, and returns their
+    /// ids.
     pub(super) fn complete_departures(&mut self, settled: u64) -> Vec<RegionId> {
         let mut out = Vec::new();
         for (state, i) in self.states.iter_mut().zip(0_u16..) {

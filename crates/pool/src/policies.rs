@@ -13,6 +13,10 @@
 //! Adding or removing a region also creates a version, with the same policies divided differently. A new
 //! region's share is empty in earlier versions, so it uses nothing until the change settles. A removed region
 //! counts as having acknowledged every future version.
+//!
+//! A *reserve* is the part of a bucket's limit that a region may spend without asking the pool. A *ledger*
+//! records which region holds how much of one bucket's pool. A *slot* is one policy with all its live
+//! *revisions* (states), under one id. A *permit* is one slot of a concurrency limit.
 
 mod counted;
 pub(super) mod revision;
@@ -41,10 +45,11 @@ pub const POLICIES_MAX: usize = 10_000;
 /// changes.
 pub const VERSIONS_MAX: usize = 64;
 
-/// From this feature level on, a policy that returns unchanged cancels its unsettled removal.
+/// From this feature level on, a policy that is added again unchanged cancels its removal, if that has not
+/// settled yet.
 const CANCELS_REMOVALS: u32 = 5;
 
-/// The acknowledged version of witnesses and removed regions, which never delay settling.
+/// Stands in `Policies::acked` for witnesses and removed regions, whose acknowledgement no version waits for.
 const NOT_AWAITED: u64 = u64::MAX;
 
 /// A policy in force.
@@ -61,6 +66,7 @@ pub struct PolicyView<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Policies {
     version: u64,
+    /// The newest version that all regions have acknowledged, and whose predecessors' leases have expired.
     settled: u64,
     /// The versions after `settled`, oldest first.
     unsettled: VecDeque<Unsettled>,
@@ -68,11 +74,12 @@ pub(super) struct Policies {
     acked: Vec<u64>,
     /// Ids of the policies in force, in the order in which their author wrote them.
     order: Vec<u32>,
-    /// Sorted by id.
+    /// The policies in force and the removed ones that still matter, sorted by id.
     slots: Vec<PolicySlot>,
     next_id: u32,
 }
 
+/// A policy version that still waits for acknowledgements, or for older leases to expire.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Unsettled {
     version: u64,
@@ -80,14 +87,16 @@ struct Unsettled {
     settles_at: Micros,
 }
 
-/// What becomes of a policy that returns unchanged before its removal has settled.
+/// What happens to a removed policy that is added again unchanged before its removal has settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReturningPolicy {
     /// The policy works at once, as an operator expects of a rollback.
     Resumes,
-    /// Its buckets are empty and its reserves wait for settling, as a restore from a backup needs.
+    /// The policy's buckets start empty, and its reserves are unusable until the change settles. A restore
+    /// from a backup needs this.
     StartsEmpty,
-    /// No policy returns: the policies are those in force, and a sole region is about to get a peer.
+    /// No policy is added again. The policies in force are set anew, because a cluster of one region is about
+    /// to get a second.
     Grows,
 }
 
@@ -140,8 +149,9 @@ impl Policies {
             && self.slots.len().saturating_add(policies.len()) <= POLICIES_MAX.saturating_mul(4)
     }
 
-    /// Drops the removed quotas that return in `policies` with other windows, so that they start as new ones.
-    /// Below feature level 6 any other limit or mode does that. Returns their sorted ids.
+    /// Drops the removed quotas that `policies` adds again with other windows, so that they start as new
+    /// ones. Below feature level 6, another limit or mode has that effect too. Returns the sorted ids of
+    /// those dropped.
     pub(super) fn drop_replaced_quotas(&mut self, policies: &[Policy], cluster: &Cluster) -> Vec<u32> {
         let by_name: BTreeMap<&str, &Policy> = policies.iter().map(|p| (&*p.name, p)).collect();
         let acked_by_all = self.acked.iter().copied().min().unwrap_or(0);
@@ -164,8 +174,9 @@ impl Policies {
         let mut kept: BTreeMap<Arc<str>, u32> = BTreeMap::new();
         let mut full = Vec::new();
         for slot in &mut self.slots {
-            // Slots count for one length of window. A policy with another one, or none, gets a new id.
-            // If one region serves, the former id keeps no earlier revision, and only waits to be dropped.
+            // A sliding limit's leases hold for one window length. A policy that changes the length, or stops
+            // sliding, gets a new id. If one region serves, the former id keeps no earlier revision, and only
+            // waits to be dropped.
             let window = slot.latest_policy().map(Policy::slides_over);
             let policy = next.get(&*slot.name).copied().filter(|policy| Some(policy.slides_over()) == window);
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.
@@ -200,9 +211,9 @@ impl Policies {
         }
     }
 
-    /// Completes [`Self::set`] where one region serves. The policies with the sorted ids in `moved` start
-    /// anew, and those that are `resized` have their shares at once. The version waits for no lease that is
-    /// tied to liveness, since the region resizes those before it acknowledges.
+    /// Completes [`Self::set`] in a cluster with one serving region. The policies in `moved` start with a new
+    /// pool, and those in `resized` get their new shares at once. The version need not wait for leases that
+    /// are tied to liveness, since the region resizes those before it acknowledges.
     pub(super) fn change_for_sole_region(
         &mut self,
         SoleRegionChange { moved, resized }: &SoleRegionChange,
@@ -245,14 +256,16 @@ impl Policies {
         self.recount(cluster);
     }
 
-    /// Treats all counted limits as used up, for one span from the Raft time `at`.
+    /// Treats all sliding and concurrency limits that stores count as used up, for one window or permit
+    /// lifetime from the Raft time `at`.
     pub(super) fn exhaust_counts(&mut self, at: Micros) {
         let counted =
             self.slots.iter_mut().filter(|s| s.revisions.last().is_some_and(|r| r.counts().is_some()));
         counted.for_each(|slot| slot.initial_levels.fill(Some(InitialLevel { level: Tokens::ZERO, at })));
     }
 
-    /// Makes a token bucket's unused buckets full. Returns the tokens that each one's pool was missing.
+    /// Refills the buckets of a token bucket policy that have no ledger. Returns the tokens that each one's
+    /// pool was missing.
     pub(super) fn fill(&mut self, id: u32, raft_time: Micros) -> Tokens {
         let Some(slot) = self.slots.iter_mut().find(|slot| slot.id == id) else { return Tokens::ZERO };
         let lacked = (slot.pool.1 - slot.unspent(raft_time).tokens).or_zero();
@@ -269,8 +282,8 @@ impl Policies {
         }
     }
 
-    /// Stops waiting for a region that uses no reserve any more. The caller must advance the ledgers before
-    /// and after.
+    /// Stops waiting for acknowledgements from a region that no longer uses any reserve. The caller must
+    /// bring the ledgers up to date before and after.
     pub(super) fn retire(&mut self, region: RegionId, cluster: &Cluster) {
         self.advance(cluster.raft_time);
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
@@ -300,7 +313,8 @@ impl Policies {
         self.recount(cluster);
     }
 
-    /// Delays settling of the versions up to `acked` until the region's earlier permits and loans have ended.
+    /// Delays settling of the versions up to `acked` until the permits that the acknowledging region issued
+    /// earlier have expired, and its loans of reserve have ended.
     ///
     /// Callers keep permits for their full TTL, and [`largest_reserve`] counts
     /// them meanwhile. A loan also runs to its end, even if the new policy allows none.
@@ -351,7 +365,7 @@ impl Policies {
         cleanup
     }
 
-    /// Whether only one version is live.
+    /// Whether all policy changes have settled.
     pub(super) fn is_settled(&self) -> bool {
         self.unsettled.is_empty()
     }
@@ -360,7 +374,7 @@ impl Policies {
         version <= self.settled
     }
 
-    /// Ends the wait for older leases at `raft_time`.
+    /// Lets all pending versions stop waiting for older leases by `raft_time`.
     pub(super) fn settle_by(&mut self, raft_time: Micros) {
         for unsettled in &mut self.unsettled {
             unsettled.settles_at = unsettled.settles_at.min(raft_time);
@@ -386,7 +400,8 @@ impl Policies {
         })
     }
 
-    /// The quotas whose removal has settled: see [`retired`](super::retired).
+    /// The quotas whose removal has settled, but which are kept until their windows end: see
+    /// [`retired`](super::retired).
     pub(super) fn retired(&self) -> impl Iterator<Item = (u32, &Policy)> {
         let retired = self.slots.iter().filter(|slot| slot.is_retired(self.settled));
         retired.filter_map(|slot| Some((slot.id, slot.latest_policy()?)))
@@ -408,12 +423,14 @@ impl Policies {
         self.slots.iter().filter_map(PolicySlot::latest_policy)
     }
 
-    /// The sum of a policy's counted reserves: rate, and burst including overdrafts.
+    /// The total of all regions' reserves that the pool deducts from a policy's limit: rate, and burst
+    /// including overdrafts.
     pub(super) fn reserved(&self, id: u32) -> Option<(Rate, Tokens)> {
         Some(slot::reserved(&self.slot(id)?.revisions, &self.acked))
     }
 
-    /// One region's counted reserve: rate, and burst including the overdraft.
+    /// The reserve that the pool deducts from a policy's limit for one region: rate, and burst including the
+    /// overdraft.
     pub(super) fn reserved_of(&self, id: u32, region: RegionId) -> (Rate, Tokens) {
         let acked = self.acked.get(usize::from(region.0));
         let counted =
@@ -441,7 +458,8 @@ impl Policies {
         id < self.next_id
     }
 
-    /// Whether two ids are the same, or those of quotas that [share their counts](share_counts).
+    /// Whether two policy ids use the same buckets: they are equal, or belong to quotas that [share their
+    /// counts](share_counts).
     pub(super) fn share_buckets(&self, one: u32, other: u32) -> bool {
         let name = |id| self.slot(id)?.latest_policy().map(Policy::bucket_name);
         one == other || name(one).is_some_and(|own| Some(own) == name(other))
@@ -460,7 +478,8 @@ impl Policies {
         next
     }
 
-    /// For each removed policy that shared its counts, the one in force that continues them.
+    /// Maps the id of each removed policy to the id of the policy in force that goes on using its buckets, if
+    /// there is one.
     pub(super) fn heirs(&self) -> BTreeMap<u32, u32> {
         let by_name: BTreeMap<_, _> = self.iter().map(|(id, policy, _)| (policy.bucket_name(), id)).collect();
         let removed = self.slots.iter().filter(|slot| slot.policy().is_none());
@@ -469,7 +488,7 @@ impl Policies {
             .collect()
     }
 
-    /// The sorted ids of the policies whose leases an unsettled change has outdated.
+    /// The sorted ids of the policies whose leases regions must resize because of an unsettled change.
     pub(super) fn outdated(&self) -> Vec<u32> {
         self.slots.iter().filter(|slot| slot.outdates_leases()).map(|slot| slot.id).collect()
     }
@@ -508,6 +527,7 @@ impl Policies {
         }
     }
 
+    /// Recomputes every policy's usable reserves and pool capacity.
     fn recount(&mut self, cluster: &Cluster) {
         for slot in &mut self.slots {
             slot.recount(&self.acked, cluster.feature_level());

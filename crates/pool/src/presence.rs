@@ -1,8 +1,9 @@
-//! Which regions are *away*: their renewal of liveness is overdue, although another region is still heard.
+//! Tracks which regions are *away*: overdue to renew their *liveness* (the deadline of all their leases),
+//! although another region still renews its own.
 //!
-//! That shows seconds before the liveness lapses, and proves nothing about the region's store. So it matters
-//! only to [policies](quorate_quota::policy::Policy::spares_away_regions) whose bound has a further limit for
-//! such a region.
+//! A region is away seconds before its deadline passes, and its store may still be spending its leases. So
+//! this matters only to [policies](quorate_quota::policy::Policy::spares_away_regions) that already allow an
+//! unreachable region to admit requests beyond the limit.
 
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;
@@ -20,9 +21,9 @@ pub(super) struct Presence {
 }
 
 impl Presence {
-    /// Records a renewal of this `length`, and sets when the next is due. The other `holders` get as much
-    /// time if they have never been due, or if no region was heard: then the log has stalled, or no policy
-    /// has needed renewals.
+    /// Records that a region has renewed its liveness for this `length`, and sets when its next renewal is
+    /// due. The other regions (`holders`) get as much time if they have never been due, or if all regions
+    /// were overdue. In that case the log has stalled, or no policy has needed renewals.
     pub(super) fn note_renewal(
         &mut self,
         (region, length): (RegionId, Micros),
@@ -39,13 +40,15 @@ impl Presence {
         }
     }
 
-    /// Notes a lease request. The pool must count all that its region holds before it answers.
+    /// Records a lease request, after which the region is not away for a while. The pool must count all of
+    /// the region's leases again before it answers.
     pub(super) fn note_request(&mut self, region: RegionId, now: Micros) {
         if self.due.contains_key(&region) {
             self.postpone(region, now + AWAY_AFTER, now);
         }
     }
 
+    /// Makes the region due no earlier than `until`, and counts its return if it was away.
     fn postpone(&mut self, region: RegionId, until: Micros, now: Micros) {
         self.returns = self.returns.wrapping_add(self.is_away(region, now).into());
         let due = self.due.entry(region).or_insert(until);
@@ -61,6 +64,7 @@ impl Presence {
         self.away_from(region).is_some_and(|from| from <= raft_time)
     }
 
+    /// How often a region that was away has come back.
     pub(super) fn returns(&self) -> u64 {
         self.returns
     }

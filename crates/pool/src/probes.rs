@@ -1,4 +1,4 @@
-//! What tests read of a pool's private state, and the damage that they do to it.
+//! Hooks for tests, which read or deliberately damage a pool's private state.
 
 use crate::legacy::peaks::Peaks;
 use crate::{LeaseRecord, Pool, RegionId, UsageRow};
@@ -11,20 +11,22 @@ thread_local! {
     static WORK: Cell<usize> = const { Cell::new(0) };
 }
 
+/// Counts one unit of work for [`take_work`].
 pub(crate) fn note_work() {
     WORK.set(WORK.get().saturating_add(1));
 }
 
-/// How often this thread has read a row of usage or worked out a bucket's capacity, since the last call.
+/// How often this thread has read a usage row or computed a bucket's capacity since the last call. Tests use
+/// it to bound the work of an operation.
 #[must_use]
 pub fn take_work() -> usize {
     WORK.take()
 }
 
-/// How long a loan of 0.2.0 lasts.
+/// How long a region's loan of its reserve to the pool lasts, in logs of release 0.2.0.
 pub const LOAN_LENGTH: Micros = crate::legacy::loans::LOAN_LENGTH;
 
-/// The rate that `region` lends of its reserve, under the first policy.
+/// The refill rate that `region` lends the pool from its reserve of this bucket, under the first policy.
 #[must_use]
 pub fn lent(pool: &Pool, bucket: BucketId, region: RegionId) -> Option<Rate> {
     let loans = pool.limits.loans.of(bucket, pool.policies().next()?.id, pool.cluster.term);
@@ -44,13 +46,14 @@ pub fn ledger_level(pool: &Pool, policy: u32, bucket: BucketId, raft_time: Micro
     pool.ledger_at(policy, bucket, raft_time).map(|(_, ledger)| ledger.level.tokens)
 }
 
-/// The offer of a timed lease, or the stated balance of any other.
+/// A lease record's shared field: the burst offered to a lease with its own expiry, or else the tokens that
+/// the region last had left.
 #[must_use]
 pub fn offer_or_balance(record: &LeaseRecord) -> Tokens {
     record.offer_or_balance
 }
 
-/// Whether a row of usage still shows its customer's present plan.
+/// Whether a bucket's recorded usage shows its customer's present plan, and not a stored former one.
 #[must_use]
 pub fn follows_customer(pool: &Pool, row: &UsageRow<'_>) -> bool {
     pool.former_terms.follows_customer(row)
@@ -61,7 +64,8 @@ pub fn open_ledger(pool: &mut Pool, policy: u32, bucket: BucketId, window: Optio
     pool.ledger_mut(policy, bucket, window);
 }
 
-/// Overwrites the offer in a bucket's first record, which unbalances its ledger.
+/// Overwrites the offered burst in a bucket's first lease record, so that its ledger fails the consistency
+/// check.
 pub fn corrupt_offer(pool: &mut Pool, bucket: BucketId, offer: Tokens) {
     if let Some(record) = pool.ledgers.buckets.get_mut(&bucket).and_then(|ledger| ledger.records.first_mut())
     {

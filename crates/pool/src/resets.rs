@@ -1,7 +1,8 @@
-//! The corrections that regions have yet to apply to their stores. A reset is a correction to the full limit.
+//! The corrections that regions have yet to apply to their stores. In a *correction*, an operator sets how
+//! many tokens a bucket has left. A *reset* is a correction to the full limit.
 //!
-//! Each region takes its part with [`TakeReset`], and adds tokens only after that commits. A crash in
-//! between loses the region's part, but no part is ever added twice.
+//! Each region *takes* (claims) its part of the tokens with [`TakeReset`], and adds them to its store only
+//! after that commits. A crash in between loses the region's part, but no part is ever added twice.
 
 use super::entry::{RegionId, ResetBucket, TakeReset};
 use super::policies::Policies;
@@ -28,25 +29,26 @@ pub struct Reset {
     /// The operator.
     pub by: String,
     pub reason: String,
-    /// Regions that have yet to take the reset, with their tokens.
+    /// The regions that have yet to claim their part of the reset, each with its tokens.
     pending: Vec<(RegionId, Tokens)>,
-    /// Regions that have taken the reset, with their epoch and tokens.
+    /// The regions that have claimed their part of the reset, each with its epoch at the time and its tokens.
     taken: Vec<(RegionId, u64, Tokens)>,
 }
 
 impl Reset {
-    /// The regions that have yet to take the reset.
+    /// The regions that have yet to claim their part of the reset.
     pub fn pending(&self) -> impl Iterator<Item = RegionId> {
         self.pending.iter().map(|(region, _)| *region)
     }
 
-    /// The region's tokens, if it has yet to take the reset.
+    /// The region's part of the reset's tokens, if it has yet to claim them.
     #[must_use]
     pub fn pending_for(&self, region: RegionId) -> Option<Tokens> {
         self.pending.iter().find(|(r, _)| *r == region).map(|(_, tokens)| *tokens)
     }
 
-    /// The region's tokens, if it took the reset in this epoch.
+    /// The region's part of the reset's tokens, if it claimed them in this `epoch` (its daemon's session with
+    /// the store).
     #[must_use]
     pub fn taken(&self, region: RegionId, epoch: u64) -> Option<Tokens> {
         Some(self.taken.iter().find(|taken| (taken.0, taken.1) == (region, epoch))?.2)
@@ -56,6 +58,7 @@ impl Reset {
 /// The newest reset of each bucket, until every region has taken it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Resets {
+    /// The number of the newest reset.
     last: u64,
     of: BTreeMap<BucketId, Reset>,
 }
@@ -105,7 +108,7 @@ impl Resets {
         self.last
     }
 
-    /// Marks a region's part as taken. Duplicates have no effect.
+    /// Marks a region's part of a reset as claimed. Duplicates have no effect.
     pub(super) fn take(&mut self, op: &TakeReset) {
         let Some(reset) = self.of.get_mut(&op.bucket).filter(|reset| reset.number == op.number) else {
             return;
@@ -115,7 +118,8 @@ impl Resets {
         reset.taken.push((region, op.epoch, tokens));
     }
 
-    /// Blanks who has reset the buckets that `is_erased` selects, and why. Regions still take those resets.
+    /// Clears the operator's name and reason in the resets of the buckets that `is_erased` selects. Regions
+    /// still apply those resets.
     pub(super) fn erase_notes(&mut self, is_erased: impl Fn(BucketId) -> bool) {
         for (_, reset) in self.of.iter_mut().filter(|(bucket, _)| is_erased(**bucket)) {
             (reset.by, reset.reason) = Default::default();
@@ -126,7 +130,7 @@ impl Resets {
         self.of.clear();
     }
 
-    /// Drops the pending parts of removed regions.
+    /// Stops waiting for `removed` regions to claim their parts of the resets.
     pub(super) fn forget(&mut self, removed: impl Fn(RegionId) -> bool) {
         for reset in self.of.values_mut() {
             reset.pending.retain(|(region, _)| !removed(*region));

@@ -16,8 +16,14 @@
 //! - **Usage** is that of the backup, until each region has reported again what its store has.
 //! - **Epochs and node ids** skip past any that the old cluster can have used, so its messages are ignored.
 //!
-//! A policy that [serves through faults](Policy::serves_through_faults) presumes nothing spent. Its windows
-//! go on from the backup and the stores, and its other pools start full.
+//! A policy that [serves through faults](Policy::serves_through_faults) presumes nothing spent. Its quota
+//! windows continue from the counts in the backup and the stores, and its other buckets start with full
+//! pools.
+//!
+//! A *reserve* is the part of a bucket's limit that a region may spend without asking the pool. A *permit* is
+//! one slot of a concurrency limit. An *epoch* numbers one daemon's use of its region's store, and grows when
+//! either of them restarts or loses state. A policy change has *settled* once all regions have acknowledged
+//! it and older leases have expired.
 
 use super::Pool;
 use super::entry::{Applied, FEATURE_LEVEL, PolicyOutcome, Recounted, RegionId, SetPolicies};
@@ -35,10 +41,10 @@ use quorate_quota::usage::REPORT_WITHIN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The spending that a restore assumes for current quota windows and counted limits.
+/// How much a restore assumes to be spent of running quota windows, sliding limits and concurrency limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AssumeSpent {
-    /// Windows and counted limits are used up, unless their policy serves through faults. The other policies'
+    /// All are used up, unless their policy prefers to keep serving through faults. The other policies'
     /// limits hold whatever happened after the backup.
     All,
     /// Only the spending known to the backup and the stores counts. Tokens granted after the backup may be
@@ -46,13 +52,14 @@ pub enum AssumeSpent {
     AsKnown,
 }
 
-/// The restore with which a cluster began.
+/// The state of the restore from a backup with which this cluster began.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Restore {
+    /// The policy version that the restore has created.
     version: u64,
     /// The backup's cluster time.
     saved_at: Option<Micros>,
-    /// The regions that have yet to recount their usage: see [`Pool::awaits_recount`].
+    /// The regions that have yet to report their stores' usage again: see [`Pool::awaits_recount`].
     recounting: BTreeSet<RegionId>,
 }
 
@@ -81,14 +88,16 @@ impl Pool {
         let policies: Vec<Policy> =
             self.limits.policies.iter().map(|(_, policy, _)| Policy::clone(policy)).collect();
         let saved_at = self.cluster.now();
-        // No part of the changes that follow may settle before the last.
+        // None of the policy changes below may settle before the last one, so the version is filled in at the
+        // end.
         self.restore = Some(Restore { version: u64::MAX, saved_at, recounting: BTreeSet::new() });
         // The backup misses later reports, and only regions that go on serving repeat them.
         let is_gone = |old: &Member| !members.contains(&old.name) || witnesses.contains(&old.name);
         for region in self.cluster.holders().filter(is_gone).map(|member| member.id).collect::<Vec<_>>() {
             self.lose_usage(region);
         }
-        // The operator vouches for the old cluster's replicas too.
+        // The operator has promised that the old cluster's replicas have stopped too, so no further usage can
+        // go missing there.
         self.members().collect::<Vec<_>>().iter().for_each(|old| self.gaps.end_open(&old.name, None));
         self.replace_members(members, witnesses)?;
         self.restore.as_mut()?.recounting = self.cluster.holders().map(|member| member.id).collect();
@@ -129,7 +138,8 @@ impl Pool {
         Some(self)
     }
 
-    /// Forgets the old cluster's leases of those of the `policies` that have no windows.
+    /// Forgets the old cluster's leases under these `policies`, so that their pools start full. Quotas with
+    /// fixed windows are left as they are.
     fn refill_pools(&mut self, policies: &BTreeSet<u32>) {
         let has_no_windows =
             |id: &u32| self.limits.policies.policy(*id).is_some_and(|p| p.period().is_none());
@@ -166,6 +176,8 @@ impl Pool {
         self.restore.as_ref().is_some_and(|restore| restore.recounting.contains(&region))
     }
 
+    /// Records that a region has reported its store's usage again after the restore. Records a gap in usage
+    /// if some may be missing.
     pub(super) fn note_recount(&mut self, Recounted { region, is_whole }: Recounted) {
         let Some(now) = self.cluster.furthest_time() else { return };
         let Some(restore) = &mut self.restore else { return };
@@ -181,7 +193,7 @@ impl Pool {
         }
     }
 
-    /// Whether a backup that this cluster began with was saved at this cluster time or later.
+    /// Whether this cluster was restored from a backup that was saved at or after the cluster time `time`.
     pub(super) fn precedes_restore(&self, time: Micros) -> bool {
         self.restore.as_ref().is_some_and(|restore| time <= restore.saved_at.unwrap_or_default())
     }
@@ -191,7 +203,7 @@ impl Pool {
         self.advance(|_| true);
         self.cluster.members.skip_ahead();
         for old in self.members().collect::<Vec<_>>() {
-            // Active and leaving members alike return as new incarnations.
+            // Active and leaving members alike are removed here, and return below under new node ids.
             self.cluster.members.dismiss(old.id);
             if !members.contains(&old.name) {
                 self.limits.policies.retire(old.id, &self.cluster);

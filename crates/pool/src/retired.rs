@@ -1,5 +1,6 @@
-//! Removed quotas keep their ids and ledgers until their windows have ended. A quota that is added again
-//! before then goes on as after any other change, so its tokens cannot be spent twice.
+//! Remembers removed quotas until their windows have ended, so that they keep their ids and the record of
+//! their leases. A quota that is added again before then continues as after any other change, so its tokens
+//! cannot be spent twice.
 
 use super::policies::{POLICIES_MAX, Policies};
 use super::windows::last_end;
@@ -7,7 +8,7 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// For each policy id, the cluster time by which its windows have ended.
+/// For each removed quota's policy id, the cluster time by which its windows have ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Retired(BTreeMap<u32, Micros>);
 

@@ -1,4 +1,8 @@
-//! The customers' scheduled changes, with an index by the time when they are due.
+//! Changes of customers that are scheduled for a later time, with an index by the time when they are due.
+//!
+//! *Cluster time* is the wall-clock time that a majority of the regions' clocks has reached. It is *in doubt*
+//! after a jump, since the clocks may be wrong. In a *set-back*, an operator sets cluster time back after the
+//! clocks were wrongly ahead.
 
 use super::entry::ChangeNote;
 use quorate_quota::amount::Micros;
@@ -14,7 +18,7 @@ pub const ALL_SCHEDULED_MAX: usize = 2_000_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotedChanges {
     pub scheduled: Scheduled,
-    /// The notes, by the change's id.
+    /// Who scheduled each change and why, by the change's id.
     pub notes: BTreeMap<u64, Arc<ChangeNote>>,
 }
 
@@ -27,7 +31,8 @@ pub struct AllScheduled {
     due: SharedMap<(Micros, CustomerId), ()>,
     count: usize,
     last_id: u64,
-    /// Customers whose changes came due by a cluster time that was in doubt.
+    /// The earlier state of each customer whose changes were applied while cluster time was in doubt, so that
+    /// a set-back can undo them.
     early: SharedMap<CustomerId, Arc<BeforeEarlyChanges>>,
 }
 
@@ -36,7 +41,7 @@ pub struct AllScheduled {
 pub(super) struct BeforeEarlyChanges {
     pub terms: CustomerTerms,
     pub changes: Arc<NotedChanges>,
-    /// When the last of these changes was due.
+    /// The cluster time at which the last of the changes that were applied early was due.
     pub last_due: Micros,
 }
 
@@ -46,7 +51,7 @@ impl AllScheduled {
         self.of.get(&customer)
     }
 
-    /// The number of all customers' changes.
+    /// The number of scheduled changes of all customers together.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
@@ -61,7 +66,7 @@ impl AllScheduled {
         self.of.into_iter().map(|(customer, noted)| (*customer, &noted.scheduled))
     }
 
-    /// Replaces a customer's changes. Returns the new ones, which get their ids and this `note`.
+    /// Replaces a customer's scheduled changes. Returns the newly added ones, which get ids and this `note`.
     pub(super) fn replace(
         &mut self,
         customer: CustomerId,
@@ -87,8 +92,8 @@ impl AllScheduled {
         }
     }
 
-    /// Saves the customer's `terms` and scheduled changes, so that a set-back can restore them. Call this
-    /// before a change that is `due` at a cluster time in doubt.
+    /// Saves the customer's `terms` and scheduled changes, so that they can be restored if cluster time is
+    /// set back. Call this before applying a change that is `due` only by a cluster time that may be wrong.
     pub(super) fn note_early(&mut self, customer: CustomerId, terms: &CustomerTerms, due: Micros) {
         let first = self.early.get(&customer).map(|first| (&first.terms, &first.changes));
         if let Some((terms, changes)) = first.or(self.of(customer).map(|changes| (terms, changes))) {
@@ -106,6 +111,7 @@ impl AllScheduled {
         }
     }
 
+    /// Removes and returns all that `note_early` has saved.
     pub(super) fn take_early(&mut self) -> SharedMap<CustomerId, Arc<BeforeEarlyChanges>> {
         std::mem::take(&mut self.early)
     }

@@ -1,8 +1,12 @@
-//! Keeps the [`Schedule`] of each quota, and decides with which window a new layout begins: the first that no
-//! region had entered when all had acknowledged it.
+//! Keeps the [`Schedule`] of each quota, which says which layout applies to which windows. A *layout* is the
+//! rule that divides a limit of any size into the regions' reserves and the pool.
 //!
-//! A quota has no schedule while [caps](super::legacy::caps) of an earlier release concern its
-//! running windows. Prepaid credit has no next window, and so none at all.
+//! A changed layout is first *proposed*. Once all regions have acknowledged it, the pool *decides* that it
+//! begins with the first window that no region had entered by then.
+//!
+//! A quota has no schedule while [caps](super::legacy::caps) of an earlier release concern its running
+//! windows. Prepaid credit has no next window, and so never has a schedule. An *anchor* is the time from
+//! which a customer's own quota windows are counted.
 
 use super::calendars::LateRegions;
 use super::cluster::Cluster;
@@ -18,11 +22,12 @@ use serde::{Deserialize, Serialize};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A proposed layout leaves the regions this long to acknowledge it.
+/// A proposed layout begins at least this much later, so that the regions have time to acknowledge it.
 const FIRST_NOTICE: Micros = Micros::seconds(5);
 /// A proposed layout that is still undecided this soon before it would begin is postponed, so that connected
 /// regions always know a window's layout.
 const DECIDED_AHEAD: Micros = Micros::seconds(2);
+/// The least time from now to which an undecided layout is postponed.
 const POSTPONED_BY: Micros = Micros::seconds(30);
 /// Once a schedule has this many layouts, a new one begins only with a calendar window, even for customers
 /// with an anchor. That limits the number of layouts.
@@ -30,10 +35,10 @@ const LAYOUTS_MANY: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Schedules {
-    /// The schedules by policy id, one for each period. Another period has other buckets, and a former one
-    /// may return.
+    /// The schedules by policy id, one for each window period (such as day or month) that the policy has had.
+    /// Each period has its own buckets, and the policy may go back to a former one.
     quotas: BTreeMap<u32, Vec<QuotaSchedule>>,
-    /// False only if no schedule has a proposal.
+    /// Whether a schedule may have an undecided layout. If false, none has.
     has_proposals: bool,
 }
 
@@ -43,9 +48,10 @@ struct QuotaSchedule {
     schedule: Schedule,
     /// The policy's quota, as it was last in force with this period.
     quota: Quota,
-    /// A larger quota that the policy has had, and in which windows.
+    /// A larger quota that the policy had before it was lowered, and the windows to which that still matters.
     lowered_from: Option<(u64, WindowsUntil)>,
-    /// Set while the policy has no windows of this period.
+    /// Set while the policy in force has another period or is removed: the windows that regions may still be
+    /// using.
     dormant: Option<WindowsUntil>,
 }
 
@@ -59,12 +65,13 @@ impl Schedules {
         self.quotas.get(&id)?.iter().find(|known| Some(known.quota.per) == policy.period())
     }
 
-    /// Whether schedules have taken the place of the policy's caps.
+    /// Whether the policy has schedules, which replace the caps of earlier releases.
     pub(super) fn governs(&self, id: u32) -> bool {
         self.quotas.contains_key(&id)
     }
 
-    /// The most that the region has had of a lowered quota, and in which windows.
+    /// The largest share that the region had before the quota was lowered, and the windows to which that
+    /// applies.
     pub(super) fn largest_share(
         &self,
         slot: &PolicySlot,
@@ -78,8 +85,8 @@ impl Schedules {
         Some((until, largest.cap()))
     }
 
-    /// Starts the missing schedules. For a policy that has had none, `hand_over` must return the largest
-    /// quota of its running windows.
+    /// Gives a schedule to each quota that lacks one. For a policy that has never had one, `hand_over`
+    /// returns the largest quota of its running windows, or `None` if it cannot have a schedule yet.
     pub(super) fn start(
         &mut self,
         policies: &Policies,
@@ -105,7 +112,7 @@ impl Schedules {
         }
     }
 
-    /// See [`Schedule::exhaust`].
+    /// Treats the running windows of the selected policies as spent. See [`Schedule::exhaust`].
     pub(super) fn exhaust(&mut self, of_policy: impl Fn(u32) -> bool) {
         for known in self.quotas.iter_mut().filter(|(id, _)| of_policy(**id)).flat_map(|(_, all)| all) {
             known.schedule.exhaust();
@@ -113,7 +120,8 @@ impl Schedules {
         }
     }
 
-    /// Call this after policies or members have changed, at cluster time `now`.
+    /// Proposes each quota's new layout. Call this after policies or members have changed, at cluster time
+    /// `now`.
     pub(super) fn after_change(&mut self, policies: &Policies, members: &Members, now: Micros) {
         let absent = absent(members);
         for (_, known, in_force) in self.all_mut(policies) {
@@ -134,13 +142,15 @@ impl Schedules {
         self.note_proposals();
     }
 
-    /// Decides the proposals that all regions have acknowledged, and postpones the others.
+    /// Fixes the first window of each proposed layout that all regions have acknowledged, and postpones the
+    /// others if they are about to begin.
     pub(super) fn decide(&mut self, policies: &Policies, late_regions: &LateRegions, cluster: &Cluster) {
         if !self.has_proposals {
             return;
         }
         let (now, reached) = (cluster.now().unwrap_or_default(), cluster.furthest_time());
-        // A region that has missed a change of time zone has spent in the place of later windows.
+        // A region that has missed a change of time zone has already spent its reserve for some later
+        // windows.
         let furthest =
             |id| cluster.holders().filter_map(|m| late_regions.until(id, m.id)).chain([reached?]).max();
         for (id, QuotaSchedule { schedule, .. }, in_force) in self.all_mut(policies) {
@@ -179,12 +189,13 @@ impl Schedules {
         });
     }
 
-    /// See [`Schedule::set_back`].
+    /// Adjusts all schedules when cluster time is set back to `now`. See [`Schedule::set_back`].
     pub(super) fn set_back(&mut self, now: Micros) {
         self.quotas.values_mut().flatten().for_each(|known| known.schedule.set_back(now));
     }
 
-    /// See [`Schedule::give_back`].
+    /// Returns the tokens that the policy's schedule withholds of running windows. See
+    /// [`Schedule::give_back`].
     pub(super) fn give_back(&mut self, id: u32, now: Micros) {
         let in_force = self.quotas.get_mut(&id).into_iter().flatten().filter(|known| known.dormant.is_none());
         in_force.for_each(|known| known.schedule.give_back(now));
@@ -218,6 +229,7 @@ fn quota_of(policy: &Policy) -> Option<Quota> {
     }
 }
 
+/// The ids of the members that serve no callers: witnesses, and leaving or removed regions.
 fn absent(members: &Members) -> BTreeSet<usize> {
     members.all().filter(|member| !member.serves()).map(|member| member.id.0.into()).collect()
 }
@@ -226,7 +238,8 @@ fn layout_of(policy: &Policy, members: &Members) -> WindowLayout {
     WindowLayout::new(members.layout(policy), policy.wait, absent(members))
 }
 
-/// The first time after `time` at which a layout may begin. Anchored windows begin at any hour.
+/// The first time after `time` at which a new layout may begin: the end of the calendar window. If customers
+/// may have anchors, their windows begin at any hour, so the next full hour is enough.
 fn boundary(policy: &Policy, schedule: &Schedule, time: Micros) -> Micros {
     if schedule.is_exhausted() {
         return time + Micros(1);

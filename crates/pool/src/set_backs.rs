@@ -1,6 +1,8 @@
-//! What the pool remembers of wrong clocks: the jumps of cluster time, and how often it was set back.
+//! What the pool remembers of wrong clocks: the forward jumps of cluster time, and its set-backs. *Cluster
+//! time* is the wall-clock time that a majority of the regions' clocks has reached. In a *set-back*, an
+//! operator sets cluster time back after the clocks were wrongly ahead.
 //!
-//! The pool cannot tell a wrong clock from an outage of all regions. So every jump is in doubt for a week.
+//! The pool cannot tell a wrong clock from an outage of all regions. So every jump is *in doubt* for a week.
 
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;
@@ -9,13 +11,15 @@ use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How long a jump of cluster time stays in doubt, in Raft time. Meanwhile the jump makes no data expire.
+/// How long a jump of cluster time stays in doubt, in Raft time. Meanwhile the pool ignores the jump when it
+/// decides what data has expired.
 const DOUBTED_FOR: Micros = Micros::seconds(7 * 86_400);
-/// A clock that is wrong at boot also jumps by the time of the reboot, which is at most this.
+/// The longest reboot that is assumed. A clock that comes up wrong jumps by its error plus the time of the
+/// reboot.
 const REBOOT_MAX: Micros = Micros::seconds(600);
-/// What a region has proposed before it heard of a set-back arrives within this time.
+/// Operations that a region proposed before it heard of a set-back reach the log within this time.
 const IN_FLIGHT_MAX: Micros = Micros::seconds(30);
-/// A region's replicas hear of a set-back within this time after its member.
+/// A region's other daemons (replicas) hear of a set-back within this time after its Raft node does.
 const REPLICAS_WITHIN: Micros = Micros::seconds(2);
 /// The most jumps that are remembered, and also the most spans of wrong time.
 const KEPT_MAX: usize = 64;
@@ -27,7 +31,8 @@ pub struct SetBacks {
     /// The jumps of cluster time, oldest first. `wrong_times` has the same order.
     jumps: Vec<ClockJump>,
     wrong_times: Vec<WrongTime>,
-    /// The Raft time until which a region's operations may name times from before the last set-back.
+    /// For each region: the Raft time until which its operations may still carry the wrong times from before
+    /// the last set-back.
     unaware_until: BTreeMap<RegionId, Micros>,
 }
 
@@ -38,7 +43,7 @@ struct ClockJump {
     raft_time: Micros,
 }
 
-/// A time during which cluster time was ahead.
+/// A period during which cluster time was ahead of the real time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrongTime {
     /// The real time span. It starts at zero if no jump is known.
@@ -62,6 +67,7 @@ impl WrongTime {
         self.shown.end - self.real.end
     }
 
+    /// Extends this period to the real time `now`.
     fn last_until(&mut self, now: Micros) {
         let end = self.real.end.max(now);
         (self.real.end, self.shown.end) = (end, end + self.ahead_by());
@@ -75,11 +81,12 @@ impl SetBacks {
         self.count
     }
 
-    /// The wrong times that concern a window.
+    /// The periods of wrong cluster time that may have moved usage into or out of this window.
     pub fn concerning(&self, window: Window) -> impl Iterator<Item = &WrongTime> {
         self.wrong_times.iter().filter(move |wrong| wrong.concerns(window))
     }
 
+    /// Records a step of cluster time as a jump, if it is large.
     pub(super) fn note_time(&mut self, from: Micros, to: Micros, raft_time: Micros) {
         if from + FAR_OFF < to {
             self.jumps.push(ClockJump { from, to, raft_time });
@@ -87,13 +94,15 @@ impl SetBacks {
         }
     }
 
-    /// The cluster time `now` without the jumps that are in doubt. Rows and top-ups expire by it.
+    /// The cluster time `now` minus the jumps that are in doubt. Recorded usage and top-ups expire by this
+    /// time.
     pub(super) fn trusted_time(&self, now: Micros, raft_time: Micros) -> Micros {
         let doubted = self.jumps.iter().filter(|jump| raft_time < jump.raft_time + DOUBTED_FOR);
         doubted.fold(now, |time, jump| time - (jump.to - jump.from))
     }
 
-    /// The jump that a set-back `by` this much undoes: the last of its size, or else the first larger one.
+    /// The jump that a set-back `by` this much undoes: the latest jump of about that size, or else the first
+    /// larger one.
     pub(super) fn jump_of(&self, by: Micros) -> Option<Window> {
         let large = || self.jumps.iter().filter(|jump| by <= jump.to - jump.from + FAR_OFF);
         let jump = large().rfind(|jump| jump.to - jump.from <= by + REBOOT_MAX).or_else(|| large().next())?;
@@ -115,7 +124,8 @@ impl SetBacks {
         }
     }
 
-    /// Notes that a region knows of the last set-back. Until cluster time `now` it went by the wrong time.
+    /// Records that a region has learnt of the last set-back. Until cluster time `now` it still used the
+    /// wrong time.
     pub(super) fn note_aware(&mut self, region: RegionId, now: Micros, raft_time: Micros) {
         if let Some(until) = self.unaware_until.get_mut(&region).filter(|until| **until == Micros::MAX) {
             *until = raft_time + IN_FLIGHT_MAX;
@@ -123,6 +133,7 @@ impl SetBacks {
         }
     }
 
+    /// Whether the region's operations may still carry the wrong times from before the last set-back.
     pub(super) fn may_be_unaware(&self, region: RegionId, raft_time: Micros) -> bool {
         self.unaware_until.get(&region).is_some_and(|until| raft_time < *until)
     }

@@ -1,11 +1,14 @@
-//! Token buckets and sliding limits of a cluster in which one region serves.
+//! The special rules for token buckets and sliding limits in a cluster where only one region serves: the
+//! *sole* region.
 //!
-//! Parts of a bucket that refill by themselves lose refill whenever one is full before the others. So the
-//! *sole* region leases all of the rate and all empty burst, and its store refills like one plain bucket. The
-//! pool is left with full burst, which is what survives the store's data.
+//! If a bucket's parts refill separately, refill is lost whenever one part is full before the others. So the
+//! sole region leases all of the rate and all burst that holds no tokens, and its store refills like one
+//! plain bucket. The pool keeps only burst that is filled with tokens, and those survive a loss of the
+//! store's data. The leased tokens in the store are the region's *stock*.
 //!
-//! The store thus knows all that a bucket lacks. When capacity [moves](quorate_quota::bucket::CapacityMoves)
-//! between reserve and pool, the store keeps that lack, and the pool starts anew.
+//! The store thus knows how many tokens a bucket lacks in total. When a policy change
+//! [moves](quorate_quota::bucket::CapacityMoves) capacity between the region's reserve and the pool, the
+//! store keeps that deficit, and the pool starts anew.
 
 use super::Pool;
 use super::capacity::PoolCapacity;
@@ -22,13 +25,13 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Division, Mode, Policy, Pooling};
 use std::collections::BTreeMap;
 
-/// The percentage of a slow bucket's pool that the sole region holds as tokens, but at least
+/// The percentage of a slowly refilling bucket's pool that the sole region holds as tokens, but at least
 /// [`STOCK_REQUESTS`] requests. It is small because data loss destroys a lease's tokens.
 const STOCK_PERCENT: i64 = 2;
 const STOCK_REQUESTS: i64 = 2;
-/// The sole region returns tokens once it has this part of the pool above its target stock.
+/// The sole region returns tokens once it holds this percentage of the pool more than its target.
 const SURPLUS_PERCENT: i64 = 10;
-/// A lease that has refilled beyond the surplus is checked this long after its last request.
+/// How long a lease must have gone without a request before its surplus tokens are returned.
 const SURPLUS_AFTER: Micros = Micros::seconds(30);
 /// A bucket that takes longer than this to fill is slow.
 const FILL_MAX: Micros = Micros::seconds(60);
@@ -36,19 +39,21 @@ const FILL_MAX: Micros = Micros::seconds(60);
 /// The tokens beyond its reserve that the sole region wants in its store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TargetStock {
+    /// The number of tokens to aim for.
     pub usual: Tokens,
     /// An idle region that has more tokens than this returns the surplus.
     pub most: Tokens,
-    /// The pool has rate or empty burst, which belong in the lease.
+    /// The pool still has rate, or burst without tokens, which the sole region should lease.
     pub is_incomplete: bool,
 }
 
-/// The sorted ids of the token buckets and sliding limits that a change in a sole region concerns.
+/// The token buckets and sliding limits that a policy change affects in a cluster with one serving region, as
+/// sorted policy ids.
 #[derive(Debug, Default)]
 pub(super) struct SoleRegionChange {
-    /// Capacity moves between reserve and pool.
+    /// The policies whose capacity moves between the region's reserve and the pool.
     pub(super) moved: Vec<u32>,
-    /// No capacity moves between reserve and pool.
+    /// The policies that change without moving capacity between reserve and pool.
     pub(super) resized: Vec<u32>,
 }
 
@@ -79,9 +84,12 @@ impl PoolCapacity<'_> {
         self.slot.leases_rate() && has_one_holder(self.members, self.feature_level)
     }
 
-    /// The most tokens that a ledger with this `free` burst holds. After a limit is lowered, the sole
-    /// region's lease may leave no room. The ledger keeps its tokens until the next lease request puts them
-    /// there, or in the reserve. Without a lease no request follows, and they would add to a full reserve.
+    /// The most tokens that the pool may hold, given its present `level` and its unleased (`free`) burst.
+    /// Normally that is `free`.
+    ///
+    /// After a limit is lowered, the sole region's lease may leave no free burst. The pool then keeps its
+    /// tokens until the next lease request moves them to the lease or the reserve. It does not if the region
+    /// has no lease: no request would follow, and the tokens would add to a full reserve.
     pub(super) fn room_for(&self, level: Tokens, free: Tokens) -> Tokens {
         if level > free && free < self.burst && self.is_sole() {
             level.min(self.division.burst).max(free).or_zero()
@@ -105,8 +113,8 @@ impl PoolCapacity<'_> {
 }
 
 impl Pool {
-    /// The tokens that the sole region should hold. `None` unless this is a token bucket and one region
-    /// serves.
+    /// The leased tokens that the only serving region should hold in its store. `None` unless this is a token
+    /// bucket and one region serves.
     #[must_use]
     pub fn stock(
         &self,
@@ -120,8 +128,8 @@ impl Pool {
         Some(capacity.stock(&ledger, largest_cost, self.plans_to_keep(policy)))
     }
 
-    /// Whether the sole region's idle lease needs a request: a change has left the pool rate or empty burst,
-    /// or the lease has refilled far beyond its stock.
+    /// Whether the sole region must send a request for its idle lease. Either a change has left the pool with
+    /// rate or with burst that holds no tokens, or the lease has refilled far beyond its target.
     pub(super) fn has_wrong_stock(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
         let now = self.cluster.raft_time;
         let found = self.cluster.has_one_holder().then(|| self.ledger_at(policy, bucket, now)).flatten();
@@ -132,9 +140,8 @@ impl Pool {
         record.burst.is_positive() && (stock.is_incomplete || has_surplus)
     }
 
-    /// Whether the sole region's unused buckets of this policy have their whole reserve, whatever has
-    /// changed. They would otherwise lack a part of a raised burst for longer than the whole limit takes to
-    /// fill.
+    /// Whether the sole region's unused buckets of this policy start with a full reserve, even after a
+    /// change. Otherwise a raised burst would take longer to fill than the whole limit does.
     #[must_use]
     pub fn has_full_reserves(&self, policy: &Policy) -> bool {
         // A restore, or a region that has left, may have spent what the reserve gains.
@@ -143,14 +150,16 @@ impl Pool {
         (policy.is_token_bucket() || is_sliding(policy)) && self.cluster.has_one_holder() && is_first()
     }
 
+    /// How often a change of the policy has moved capacity between the sole region's reserve and the pool.
     /// See [`Policy::moves`].
     #[must_use]
     pub fn moves(&self, policy: u32) -> Option<u32> {
         Some(self.limits.policies.policy(policy)?.moves)
     }
 
-    /// Gives each of the `next` policies its count of moves, and a sliding limit the name of its counts.
-    /// Nothing counts as changed unless the change `is_sole`.
+    /// Sets in each of the `next` policies how often its capacity has moved between reserve and pool. Also
+    /// sets the name under which a sliding limit counts. Returns the changed policies, which are none unless
+    /// one region serves (`is_sole`).
     pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> SoleRegionChange {
         let in_force: BTreeMap<&str, (u32, &Policy)> =
             self.limits.policies.iter().map(|(id, policy, _)| (&*policy.name, (id, &**policy))).collect();
@@ -176,7 +185,8 @@ impl Pool {
                 policy.moves = policy.moves.wrapping_add((!grows).into());
                 changed.moved.push(id);
                 if !is_same {
-                    // It starts new counts. Under its own name it could find those of an earlier version.
+                    // The sliding limit starts new counts under a new name. Under its own name it could find
+                    // those of an earlier version.
                     policy.counted_as = Some(format!("{}\0{}", policy.name, self.version()).into());
                 }
             }

@@ -1,13 +1,14 @@
-//! Changes of permits where one region serves.
+//! Lets a changed concurrency limit apply at once in a cluster where only one region serves. A *permit* is
+//! one slot of a concurrency limit.
 //!
-//! A change usually waits for the permits of former shares to end, since no other region can count them. One
-//! region's store counts every permit in use, whichever share it came from, and never allows more than the
-//! whole limit. So the region and its pool have their new parts at once.
+//! A change usually waits for the permits issued under former shares to end, since no other region can count
+//! them. A single region's store counts every permit in use, and never allows more than the whole limit. So
+//! the region and the pool get their new shares at once.
 //!
-//! That fails while permits may be in use that the store does not know: after data loss, a restore, or the
-//! departure of another region. The pool still follows the former shares, and goes by them for as long. It
-//! also does as soon as a second region joins. The store keeps its whole reserve back after a loss, so it
-//! does not matter when the region hears of that.
+//! That is unsafe while *unknown* permits may be in use, of which the store has no record: after a data loss,
+//! a restore, or the departure of another region. The pool therefore still tracks the former shares, and
+//! applies them during that time. It also applies them as soon as a second region joins. The store leaves its
+//! whole reserve unused after a data loss, so it does not matter when the region hears of this.
 
 use super::Pool;
 use super::cluster::Cluster;
@@ -22,7 +23,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 impl Limits {
-    /// Whether the policy limits permits, and its holders have their settled parts whatever has changed.
+    /// Whether the policy is a concurrency limit whose changes apply at once, without waiting for older
+    /// permits to expire.
     pub(super) fn changes_at_once(&self, cluster: &Cluster, slot: &PolicySlot) -> bool {
         let Some(policy) = slot.policy().filter(|policy| policy.permits().is_some()) else { return false };
         let lifetime = self.permit_lifetime(slot.id, cluster.raft_time);
@@ -33,13 +35,15 @@ impl Limits {
 }
 
 impl Pool {
-    /// Whether the region has its settled share of this policy's permits, with no cap.
+    /// Whether changes of this concurrency limit apply at once, so that no former share caps the region's
+    /// permits.
     #[must_use]
     pub fn changes_at_once(&self, policy: u32) -> bool {
         self.limits.policies.slot(policy).is_some_and(|slot| self.limits.changes_at_once(&self.cluster, slot))
     }
 
-    /// The [layouts](Limits::layouts) by which regions find their shares.
+    /// The [layouts](Limits::layouts) (rules for dividing a limit) from which regions compute their shares.
+    /// Concurrency limits that change at once have no former layouts here.
     #[must_use]
     pub fn usable_layouts(&self) -> Cow<'_, BTreeMap<u32, Layouts>> {
         let mut usable = Cow::Borrowed(self.limits.layouts());
@@ -51,7 +55,8 @@ impl Pool {
         usable
     }
 
-    /// Notes that no store knows of some permits. A replaced primary may issue further ones for a while.
+    /// Records that permits may be in use of which no store has a record. A Redis primary that has been
+    /// replaced may issue further ones for a while.
     pub(super) fn note_unknown_permits(&mut self) {
         if self.cluster.feature_level() >= COUNTS_EXACTLY {
             let is_restoring = self.unsettled_restore().is_some();
@@ -60,8 +65,8 @@ impl Pool {
         }
     }
 
-    /// Dates the unknown permits once a restore has settled, by when the old cluster's permits have ended.
-    /// Call this after versions have settled.
+    /// Once a restore has settled, sets the last time at which unknown permits may have been issued. The old
+    /// cluster's permits have ended by then. Call this after policy versions have settled.
     pub(super) fn follow_restore(&mut self) {
         if self.limits.former_ttls.last_unknown() == Some(Micros::MAX) {
             self.note_unknown_permits();

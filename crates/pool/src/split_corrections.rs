@@ -1,15 +1,20 @@
-//! What corrections have added to the windows of `split` quotas with usage. No decision depends on it: it
-//! tells readers of usage what is left. Pooled quotas have theirs in `corrections`.
+//! The tokens that operators' corrections have added to `split` quotas that keep usage. In a *correction*, an
+//! operator sets how many tokens a bucket has left.
+//!
+//! No decision depends on these amounts: they only let usage reports show what is left. Pooled quotas have
+//! theirs in `corrections`.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets. Further corrections still apply, and their rows go by the usage alone.
+/// The most corrected buckets that are remembered. Further corrections still apply, but reports then compute
+/// the tokens left from the usage alone.
 const BUCKETS_MAX: usize = 100_000;
 
-/// Each bucket's whole tokens, and the end of its window. Empty below feature level 11.
+/// For each corrected bucket: the whole tokens added, and the end of its window. Empty below feature level
+/// 11.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SplitCorrections(BTreeMap<BucketId, (i64, Micros)>);
 

@@ -1,8 +1,8 @@
 //! Where one region serves, a token bucket that fills quickly needs no pool.
 //!
 //! A pool shares a bucket between regions, and remembers it when Redis loses its data. One region has nobody
-//! to share with, and a quick bucket has soon refilled. So such a policy runs as `split`, and writes nothing
-//! to the log. Answers and files keep its written mode.
+//! to share with, and a quick bucket has soon refilled. So such a policy runs *unpooled*: in `split` mode,
+//! which writes nothing to the log. API answers and policy files still show the mode that the operator wrote.
 //!
 //! | it gets its pool back when | and its buckets |
 //! | --- | --- |
@@ -21,9 +21,10 @@ use quorate_quota::limit::{Amount, TokenBucket};
 use quorate_quota::policy::{Mode, Policy, Pooling, Reserve};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A bucket that fills within this time is quick.
+/// A token bucket that refills from empty within this time is quick, and needs no pool.
 const FILL_MAX: Micros = Micros::seconds(120);
 
+/// Whether this is a token bucket that takes longer than `FILL_MAX` to refill from empty.
 fn is_slow(amount: Amount) -> bool {
     let Amount::Rate(TokenBucket { amount, per, burst }) = amount else { return false };
     let time = |tokens: u64, seconds: i64| u128::from(tokens).saturating_mul(seconds.unsigned_abs().into());
@@ -94,7 +95,8 @@ impl Pool {
         }
     }
 
-    /// Sets the policies again unchanged, if an unpooled one `needs_pool`. Returns false if that has failed.
+    /// Sets the policies in force again as a new version, so that pooling is decided again, if any unpooled
+    /// one `needs_pool`. Returns false if that has failed.
     fn restore_pools(
         &mut self,
         needs_pool: impl Fn(&Policy) -> bool,

@@ -1,7 +1,13 @@
-//! What each bucket has used in each window, summed from the regions' reports.
+//! The usage table for billing, summed from the regions' reports. A *row* is what one bucket has used in one
+//! window. A *period* is one policy's window, and groups its rows.
 //!
-//! A row has one total for each dataset that has counted in it. A region that loses its data thus keeps what
-//! it had reported, and counts on from 0. A window is *final* once every region has reported it completely.
+//! A *dataset* is the data of a region's store (its Redis) since that was last empty. A row has one total for
+//! each dataset that has counted in it. A region that loses its data thus keeps what it had reported, and
+//! counts on from 0.
+//!
+//! A window is *final* once every region has reported it completely. Expired periods are dropped at once, and
+//! the *sweep* removes their rows in steps. An *estimate* is a provisional charge for a request. It is *open*
+//! until the caller *settles* it with the real cost, or until it *lapses* (times out).
 
 mod erase;
 mod held;
@@ -24,22 +30,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most rows of usage for all policies together, unless a report brings [another
-/// limit](super::Op::LimitUsage). Customers have room beyond it.
+/// The most usage rows of all policies together, unless a report brings [another
+/// limit](super::Op::LimitUsage). Registered customers have room beyond it.
 pub const USAGE_ROWS_MAX: usize = 4_000_000;
-/// The value of `limit` in the rows of a meter, which has no limit.
+/// The value of `limit` in the usage rows of a meter, which only counts and has no limit.
 pub const NO_LIMIT: u64 = u64::MAX;
 /// The most rows or periods that one sweep looks at.
 const SWEEP_STEP: usize = 16_384;
-/// The most losses on record. Beyond that, the oldest two of a region become one.
+/// The most losses of usage (`LegacyGap`) on record. Beyond that, a region's oldest two are merged.
 const LOSSES_MAX: usize = 1_024;
 
-/// A region and one of its datasets.
+/// Who has counted some usage: a region, and the id of one of its datasets.
 pub type UsageSource = (RegionId, u64);
 
-/// In a row's totals: what the pool has moved between a quota and its credit.
+/// A pseudo-source in a row's totals, for the usage that the pool has moved from prepaid credit to a quota.
 pub(super) const REPAID: UsageSource = (RegionId(u16::MAX), 0);
-/// In a row's totals: what the pool has booked in place of open estimates.
+/// A pseudo-source in a row's totals, for the charges with which the pool has replaced open estimates.
 pub(super) const ESTIMATES: UsageSource = (REPAID.0, 1);
 
 /// A bucket's id with its halves swapped, so that a customer's rows are neighbours.
@@ -63,21 +69,25 @@ pub struct Usage {
     rows: SharedMap<RowKey, Arc<StoredRow>>,
     /// The periods (one policy in one window), by number. A row whose period is gone waits for the sweep.
     periods: SharedMap<u64, PeriodRows>,
+    /// The number of each period, ordered by the end of its window.
     numbers: SharedMap<room::PeriodKey, u64>,
-    /// The periods' numbers, by the time until which they are kept. With anchors, each customer may have its
-    /// own period.
+    /// The periods' numbers, ordered by the time until which they are kept. There can be many, since each
+    /// customer may have windows of its own.
     expiring: SharedMap<(Micros, u64), ()>,
     /// Grows with every change, and numbers the periods.
     revision: u64,
     /// The number of rows whose period has been dropped, and that wait for the sweep.
     orphans: usize,
+    /// The sweep resumes after this row.
     sweep_after: Option<RowKey>,
     reporters: BTreeMap<RegionId, Reporter>,
     losses: Arc<Vec<LegacyGap>>,
     /// Windows that end by this cluster time are final.
     final_until: Micros,
+    /// How many counts were refused or rows dropped early: see [`Self::dropped()`].
     dropped: u64,
-    /// Open and lapsed estimates, by bucket. They are serialized separately, at the end of a snapshot.
+    /// The tokens of open and lapsed estimates, by bucket. They are serialized separately, at the end of a
+    /// snapshot.
     #[serde(skip)]
     pub(super) estimated: SharedMap<BucketId, EstimateTotals>,
 }
@@ -86,7 +96,7 @@ pub struct Usage {
 struct StoredRow {
     period: u64,
     values: Values,
-    /// See [`UsageRow::limit`].
+    /// The bucket's quota: see [`UsageRow::limit`].
     limit: u64,
     totals: SmallVec<[(UsageSource, i64); 1]>,
 }
@@ -105,10 +115,12 @@ struct PeriodRows {
 struct Reporter {
     /// The epoch and number of the region's last report.
     last: (u64, u64),
+    /// The region has reported all usage of the windows that end by this cluster time.
     complete_until: Micros,
 }
 
-/// A gap from below feature level 9. It marks all rows of the windows that overlap its `span`.
+/// A time for which a region may have lost usage, as recorded below feature level 9. It marks all rows of the
+/// windows that overlap its `span` as possibly incomplete.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyGap {
     pub region: RegionName,
@@ -132,13 +144,14 @@ pub struct UsageRow<'a> {
     pub totals: &'a [(UsageSource, i64)],
     /// The quota at the last report, top-up or change of the customer within the window.
     pub limit: u64,
+    /// All regions have reported the window completely, and the bucket has no open estimate.
     pub is_final: bool,
     /// The table had no room for other rows of this window.
     pub is_incomplete: bool,
 }
 
 impl Usage {
-    /// A number that changes with every report.
+    /// A number that changes whenever the usage table does.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -150,8 +163,8 @@ impl Usage {
         self.rows.len().saturating_sub(self.orphans)
     }
 
-    /// How many counts were refused, or rows dropped early: for want of room, or because their window was
-    /// final.
+    /// How many reported counts were refused, or rows dropped early, because the table was full or their
+    /// window was already final.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped
@@ -187,7 +200,7 @@ impl Usage {
         incomplete.map(|(_, period)| &*period.of.policy).collect()
     }
 
-    /// What datasets other than `own` have counted in a bucket.
+    /// The usage of a bucket that all datasets except `own` have counted.
     #[must_use]
     pub fn elsewhere(&self, bucket: BucketId, own: Option<UsageSource>) -> i64 {
         let totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
@@ -197,13 +210,14 @@ impl Usage {
             .fold(0, i64::saturating_add)
     }
 
-    /// What repayments have added to a bucket's row. It is negative for credit.
+    /// The usage that the pool has moved into a bucket's row when quotas repaid prepaid credit. It is
+    /// positive for a quota, and negative for the credit.
     #[must_use]
     pub fn repaid(&self, bucket: BucketId) -> i64 {
         self.total_of_source(bucket, REPAID)
     }
 
-    /// What one dataset has counted in a bucket.
+    /// The usage of a bucket that one dataset has counted.
     #[must_use]
     pub fn total_of_source(&self, bucket: BucketId, source: UsageSource) -> i64 {
         let mut totals = self.rows.get(&RowKey::of(bucket)).into_iter().flat_map(|row| &row.totals);
@@ -280,7 +294,7 @@ impl Usage {
         gaps
     }
 
-    /// The time of the last loss.
+    /// The cluster time of the last loss of usage that was recorded below feature level 9.
     #[must_use]
     pub fn last_lost_at(&self) -> Option<Micros> {
         self.losses.last().map(|loss| loss.span.end)
@@ -297,14 +311,16 @@ impl Usage {
         self.reporter(region).last
     }
 
-    /// Whether the table needs a report of the region that is complete `until` this time, even an empty one.
+    /// Whether the region should send a report that is complete `until` this time, even an empty one. It
+    /// should if that helps to make a window final, or if rows wait for the sweep.
     pub(super) fn awaits(&self, region: RegionId, until: Micros) -> bool {
         let closed = self.reporter(region).complete_until.max(self.final_until);
         let mut open = self.numbers.range((closed + Micros(1), Micros::ZERO, Arc::from(""))..);
         self.orphans > 0 || open.next().is_some_and(|((end, ..), _)| *end <= until)
     }
 
-    /// The region has reported all usage of the windows that end by the cluster time returned.
+    /// The cluster time up to which the region's reports are complete: it has reported all usage of the
+    /// windows that end by then.
     pub(super) fn complete_until(&self, region: RegionId) -> Micros {
         self.reporter(region).complete_until.max(self.final_until)
     }
@@ -361,7 +377,8 @@ impl Usage {
         }
     }
 
-    /// Moves the customer's open rows to the windows that `shorter` returns, after a restart.
+    /// Moves the customer's rows that are not final to the windows that `shorter` returns, after a restart of
+    /// the customer has ended its windows early.
     pub(super) fn cut_short(
         &mut self,
         customer: CustomerId,
@@ -377,7 +394,8 @@ impl Usage {
         }
     }
 
-    /// Adds `tokens` that the pool has moved to a bucket's row. A new row gets this `owner` and `limit`.
+    /// Adds `tokens` to a bucket's row under one of the pool's own pseudo-sources, such as `REPAID`. A new
+    /// row gets this `owner` and `limit`.
     pub(super) fn add_from_pool(
         &mut self,
         of: UsageLabel,
@@ -392,6 +410,8 @@ impl Usage {
         self.revision = self.revision.saturating_add(1);
     }
 
+    /// Stores one dataset's total for a bucket. Returns false if the table is full, or if the window is final
+    /// and the total differs.
     fn add_count(
         &mut self,
         of: &UsagePeriod,
@@ -433,6 +453,8 @@ impl Usage {
         true
     }
 
+    /// The number of a period in the eviction group `shelf` (see `usage/room.rs`). Creates the period if
+    /// necessary.
     fn number_of(&mut self, of: &UsagePeriod, shelf: &str) -> u64 {
         let key = room::key_on(shelf, of);
         if let Some(number) = self.numbers.get(&key) {
@@ -471,13 +493,14 @@ impl Usage {
         self.revision = self.revision.saturating_add(1);
     }
 
-    /// All of these `regions` have reported the usage of the windows that end by the cluster time returned.
+    /// The cluster time up to which the reports of all these `regions` are complete.
     pub(super) fn reported_by_all(&self, regions: impl Iterator<Item = RegionId>) -> Micros {
         regions.map(|region| self.reporter(region).complete_until).min().unwrap_or_default()
     }
 
-    /// Makes final the windows that end by the cluster time `complete`, and drops what has expired at the
-    /// time that is `certain`. Returns the buckets whose rows it has removed.
+    /// Makes final the windows that end by the cluster time `complete`. Drops the rows that have expired by
+    /// `certain`, a cluster time that no wrong clock can have advanced. Returns the buckets whose rows it has
+    /// removed.
     pub(super) fn finalize_and_expire(&mut self, complete: Micros, certain: Micros) -> Vec<BucketId> {
         if self.reporters.is_empty() {
             return Vec::new();
@@ -494,6 +517,7 @@ impl Usage {
         self.sweep()
     }
 
+    /// Removes some of the rows whose period has been dropped, and returns their buckets.
     fn sweep(&mut self) -> Vec<BucketId> {
         if self.orphans == 0 {
             return Vec::new();

@@ -1,5 +1,11 @@
-//! Walks: the work on every bucket that follows a data loss or a give-back. Later entries do it in steps,
-//! since one entry for millions of buckets would outlast the leases. `apply/walks.rs` runs the steps.
+//! The state of *walks*: scans of all buckets that follow a data loss or a give-back. A walk is spread in
+//! steps over many log entries, since applying one entry to millions of buckets would outlast the leases.
+//! `apply/walks.rs` runs the steps.
+//!
+//! A *give-back* returns tokens that a quota has *withheld*: assumed spent after a data loss or a policy
+//! change. A *ledger* records which region holds how much of one bucket's pool. A *usage row* is what one
+//! bucket has used in one window, for billing. A bucket's *books* balance if its remaining tokens agree with
+//! its usage.
 
 use super::entry::{GiveBackScope, KEEPS_BOOKS};
 use quorate_quota::amount::{Micros, Tokens};
@@ -7,9 +13,10 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most buckets that one step of a give-back refills, and the most advances that one step repays.
+/// The most buckets that one step of a give-back refills. Also the most payments of prepaid credit (advances)
+/// that quotas repay in one step.
 pub const WALK_STEP: usize = 2_048;
-/// The most buckets that one step examines, also when it scans for lost allotments.
+/// The most buckets that one step of a walk examines, also in the scan for tokens that a store has lost.
 pub const WALK_SCAN_MAX: usize = 4 * WALK_STEP;
 
 /// The number of items in one step of a walk: `size`, or unlimited below feature level 10.
@@ -24,7 +31,8 @@ pub(super) struct Walks {
     /// The Raft time of the next step.
     pub(super) next_at: Micros,
     pub(super) give_back_progress: Option<GiveBackProgress>,
-    /// The walk over the advances, which follows a give-back.
+    /// The position of the walk in which quotas repay what prepaid credit has paid for them. It follows a
+    /// give-back.
     pub(super) repaying: Option<WalkCursor>,
 }
 
@@ -41,16 +49,18 @@ pub(super) struct GiveBackProgress {
     /// The cluster time at which the give-back began.
     pub(super) at: Micros,
     pub(super) basis: GiveBackBasis,
-    /// The policies that get withheld tokens back, each with its
-    /// [`unused`](crate::given_back::GiveBackAmount::unused) so far.
+    /// The policies that get withheld tokens back. Each has the
+    /// [`unused`](crate::given_back::GiveBackAmount::unused) tokens of the buckets visited so far.
     pub(super) give_backs: BTreeMap<u32, BTreeMap<BucketId, Tokens>>,
-    /// The policies that get no withheld tokens back, and only have their books balanced.
+    /// The policies that get no withheld tokens back. Their buckets are only made to agree with their usage.
     pub(super) books_only: BTreeSet<u32>,
     /// The `books_only` policies in which the walk has found and corrected a difference.
     pub(super) rebalanced: BTreeSet<u32>,
-    /// The policies whose books are balanced even for buckets without a row.
+    /// The policies in which every used bucket has a usage row, so that even buckets without a row are made
+    /// to agree with their usage.
     pub(super) policies_with_all_rows: BTreeSet<u32>,
-    /// `None` once the walk has passed the ledgers. It then goes over the rows.
+    /// The position in the ledgers. `None` once the walk has passed them all, and goes on with the usage
+    /// rows.
     pub(super) ledgers: Option<WalkCursor>,
     pub(super) rows: WalkCursor,
 }

@@ -3,6 +3,10 @@
 //! A bucket's id includes its window (see [`window_bucket`](quorate_quota::matching::window_bucket)), so each
 //! window has its own ledger. The pool refuses requests for a window that is not open, whatever the region's
 //! clock says. It evicts the ledgers of ended windows.
+//!
+//! A *ledger* records which region holds how much of one bucket's pool. A *reserve* is the part of a bucket's
+//! limit that a region may spend without asking the pool. *Cluster time* is the wall-clock time that a
+//! majority of the regions' clocks has reached.
 
 use super::capacity::PoolCapacity;
 use super::ledger::Ledger;
@@ -14,20 +18,21 @@ use serde::{Deserialize, Serialize};
 
 /// A region may start a window this long before the pool does.
 const EARLY_START_MAX: Micros = Micros::seconds(1);
-/// The longest window, in percent of its period's shortest. This includes windows that bridge two anchors.
+/// The longest that a window can be, in percent of the shortest window of its period. This includes the
+/// stretched window when a customer's window start (anchor) changes.
 pub(super) const WINDOW_MAX_PERCENT: i64 = 250;
 
 /// A window that has a ledger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LedgerWindow {
     pub(super) window: Window,
-    /// The pool's share of the quota when the ledger was last rebased.
+    /// The pool's share of the quota when `rebase` last adjusted the ledger.
     pub(super) pool: Tokens,
 }
 
 impl LedgerWindow {
-    /// Shifts the level by the change in the pool's share, even below zero: spent tokens stay spent. The
-    /// stores treat the regions' buckets likewise.
+    /// Adjusts the ledger's tokens by as much as the pool's share of the quota has changed, even to below
+    /// zero: spent tokens stay spent. The stores treat the regions' buckets likewise.
     pub(super) fn rebase(&mut self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
         if !capacity.windowed {
             return;
@@ -62,8 +67,8 @@ pub(super) fn is_open(window: Window, cluster_time: Micros) -> bool {
         && (window.end > cluster_time || planted(Bug::EndedWindowAccepted))
 }
 
-/// The windows to which a former share, layout or quota still applies. Stored and sent as one time, the
-/// largest for `Unsettled`.
+/// The quota windows to which a former share, layout or quota still applies. It is serialized as one time,
+/// with the largest value standing for `Unsettled`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Micros", into = "Micros")]
 pub enum WindowsUntil {

@@ -1,11 +1,12 @@
-//! The encoding of a [`Cluster`]. The regions' presence follows the other fields from feature level 10 on, so
-//! the snapshots of lower levels stay as their releases wrote them.
+//! The snapshot encoding of a [`Cluster`]. From feature level 10 on, the times at which regions are due to
+//! renew (`presence`) follow the other fields. Snapshots of lower levels stay as their releases wrote them.
 
 use super::Cluster;
 use crate::entry::KEEPS_BOOKS;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// Serializes the derived fields of a [`Cluster`], which exclude `presence`.
 #[derive(Serialize)]
 struct Written<'a>(#[serde(with = "Cluster")] &'a Cluster);
 

@@ -1,4 +1,8 @@
-//! The operations that keep each bucket's books in balance.
+//! The log operations that keep each bucket's *books* in balance: its remaining tokens must equal its limit
+//! minus its reported usage.
+//!
+//! A *drift* is what a region's store has charged to a bucket beyond the usage that it has counted. A
+//! *dataset* is the data of a region's store (its Redis) since that was last empty.
 
 use super::RegionId;
 use quorate_quota::amount::Tokens;
@@ -6,7 +10,8 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::usage::AdvanceLabel;
 use serde::{Deserialize, Serialize};
 
-/// Balances the books of these buckets, as far as their usage is complete. Repeating it changes nothing.
+/// Makes these buckets' remaining tokens agree with their usage, as far as that usage is complete. Repeating
+/// it changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconcile {
     pub region: RegionId,
@@ -15,20 +20,20 @@ pub struct Reconcile {
     pub buckets: Vec<Reconciled>,
 }
 
-/// One bucket whose books a region wants balanced.
+/// One bucket whose remaining tokens a region wants reconciled with its usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
     /// The [policy's id](crate::PolicyView::id).
     pub policy: u32,
     pub bucket: BucketId,
-    /// What the region's store has taken from the bucket beyond the usage that it has counted.
+    /// The tokens that the region's store has charged to the bucket beyond the usage that it has counted.
     pub drift: Tokens,
     /// The drift that the pool had on record. The new `drift` applies only if that is unchanged.
     pub former_drift: Tokens,
 }
 
-/// The counts of what credit has paid in quotas' place. They belong to the [report](super::UsageReport) with
-/// the same epoch and number, which follows in the entry.
+/// A region's totals of *advances*: the costs that prepaid credit has paid in place of quotas. They belong to
+/// the [usage report](super::UsageReport) with the same `epoch` and `seq`, which follows in the log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvanceReport {
     pub region: RegionId,
@@ -36,6 +41,6 @@ pub struct AdvanceReport {
     pub seq: u64,
     /// The id of the dataset that has counted these advances.
     pub dataset_id: u64,
-    /// The advances' labels, each with its total tokens.
+    /// Each advance's credit and quota windows (its label), with the total tokens paid.
     pub counts: Vec<(AdvanceLabel, i64)>,
 }

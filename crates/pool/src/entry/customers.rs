@@ -1,4 +1,8 @@
-//! The operations on customers and their usage.
+//! The log operations on registered customers and their usage.
+//!
+//! A *top-up* adds tokens to a customer's quota or prepaid credit. A *dataset* is the data of a region's
+//! store (its Redis) since that was last empty. *Cluster time* is the wall-clock time that a majority of the
+//! regions' clocks has reached.
 
 use super::{ChangeNote, RegionId};
 use quorate_quota::amount::Micros;
@@ -7,6 +11,7 @@ use quorate_quota::customers::CustomerTerms;
 use quorate_quota::usage::{UsagePeriod, Values};
 use serde::{Deserialize, Serialize};
 
+/// Adds, changes or removes several customers atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetCustomers {
     /// At most one change for each customer.
@@ -17,7 +22,8 @@ pub struct SetCustomers {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerChange {
     pub name: String,
-    /// If set, the customer must have this revision. That of an unknown one is 0.
+    /// If set, the change applies only while the customer has this revision. An unknown customer has revision
+    /// 0.
     pub expected: Option<u64>,
     /// `None` removes the customer.
     pub terms: Option<CustomerTerms>,
@@ -28,12 +34,13 @@ pub struct CustomerChange {
 pub struct TopUp {
     /// The [policy's id](crate::PolicyView::id).
     pub policy: u32,
-    /// The bucket's id without a window. The pool picks the running one.
+    /// The bucket's id without a window. The pool picks the running window.
     pub name: BucketId,
     /// The name of the bucket's customer, for the audit trail.
     pub customer: String,
     pub amount: u64,
-    /// The operator's id. A second top-up of this bucket with the same id adds nothing.
+    /// The idempotency key that the operator chose. A second top-up of this bucket with the same id adds
+    /// nothing.
     pub id: String,
     pub note: ChangeNote,
 }
@@ -45,8 +52,8 @@ pub enum TopUpKind {
     TakeBack,
 }
 
-/// With the [report](UsageReport) of this epoch and number, a region has reported all that it spent before
-/// the cluster time `until`. Settlements may still follow.
+/// With the [usage report](UsageReport) of this `epoch` and `seq`, a region has reported all that it spent
+/// before the cluster time `until`. The final costs of estimated requests may still follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counted {
     pub region: RegionId,
@@ -59,7 +66,8 @@ pub struct Counted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restart {
     pub customer: String,
-    /// The operator's id. A second restart of this customer with the same id does nothing.
+    /// The idempotency key that the operator chose. A second restart of this customer with the same id does
+    /// nothing.
     pub id: String,
     pub note: ChangeNote,
 }
@@ -73,7 +81,7 @@ pub struct Resize {
     pub quota: u64,
 }
 
-/// Why the customers did not change.
+/// Why the pool refused a change of customers, a top-up or a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CustomerRefusal {
     #[error("the customer has changed meanwhile; read it and apply your change to that")]
@@ -137,13 +145,14 @@ pub enum CustomerRefusal {
 pub enum ReportedFrom {
     /// The region's store.
     Store,
-    /// The region's store, whose member may have lost a part of a backlog.
+    /// The region's store, but the region's daemon may have lost some usage that was queued for the store.
     StoreWithGap,
     /// A saved copy of the counts of the lost dataset with this id.
     LostDataset(u64),
 }
 
-/// A region's counts of usage. They are totals of one dataset, so a repeated report changes nothing.
+/// A region's report of usage. Its counts are running totals of one dataset, so a repeated report changes
+/// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReport {
     pub region: RegionId,
@@ -155,6 +164,7 @@ pub struct UsageReport {
     pub complete_until: Micros,
 }
 
+/// One bucket's total usage in one window, as one dataset has counted it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageCount {
     pub bucket: BucketId,

@@ -1,4 +1,6 @@
-//! The operations that erase a customer. None of them has its name.
+//! The log operations that erase all data about a customer. None of them contains the customer's name.
+//!
+//! A *usage row* is what one bucket has used in one window, for billing.
 
 use super::{ChangeNote, RegionId, SetBucket};
 use quorate_quota::bucket::BucketId;
@@ -10,18 +12,19 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Erase {
     pub customer: CustomerId,
-    /// The keys whose values name customers.
+    /// The request attributes whose values are customers' names.
     pub keys: Vec<Arc<str>>,
-    /// The rows of usage that have the name although their policy has no `customer_key`. The pool could find
-    /// them only by a walk over all rows.
+    /// The usage rows that contain the customer's name although their policy has no `customer_key`. The pool
+    /// could find them only by scanning all rows.
     pub other_rows: Vec<BucketId>,
-    /// Corrections that leave 0 of each prepaid credit. They apply where no books tell what was spent.
+    /// Operations that set each of the customer's prepaid credits to 0. They apply where the pool cannot tell
+    /// from the usage what was spent.
     pub credits: Vec<SetBucket>,
     pub note: ChangeNote,
 }
 
-/// From the [report](super::UsageReport) of this epoch and `seq` on, the region has no count left of the
-/// [erasures](crate::Erasures) up to this `number`.
+/// A region confirms that it has carried out the [erasures](crate::Erasures) up to this `number`. From the
+/// [usage report](super::UsageReport) of this `epoch` and `seq` on, it has no usage of those customers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfirmErasures {
     pub region: RegionId,

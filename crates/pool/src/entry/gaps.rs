@@ -1,19 +1,24 @@
-//! The operation by which a member reports whether usage that was in doubt is lost or has been delivered.
+//! The log operation by which a region reports whether usage that was in doubt is lost or has been delivered.
+//!
+//! A *replica* is a further daemon of a region, which may hold usage in memory while the region's store is
+//! down. A *dataset* is the data of a region's store (its Redis) since that was last empty.
 
 use super::RegionId;
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 
-/// A member's news about usage that may be missing from its region's reports.
+/// A region's update on usage that may be missing from its reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GapReport {
     pub region: RegionId,
     pub epoch: u64,
     /// Increases with each such report of this region and epoch.
     pub seq: u64,
-    /// The fate of each replica's usage, by its entry in the list of unbilled replicas.
+    /// What has become of each replica's usage, by the replica's id in the region's list of replicas with
+    /// undelivered usage.
     pub replicas: Vec<(u64, ReplicaFate)>,
-    /// A lost dataset whose last totals have reached the log, with the only buckets that are still in doubt.
+    /// The id of a lost dataset whose last usage totals were recovered and have reached the log, and the
+    /// buckets whose usage is still in doubt.
     pub recovered: Option<(u64, Vec<BucketId>)>,
 }
 

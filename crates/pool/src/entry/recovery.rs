@@ -1,5 +1,9 @@
-//! The operations by which a region tells what its store has lost, lets a standby continue, gives back what
-//! quotas withhold, and sets cluster time back.
+//! The log operations for recovery. They report what a region's store has lost, let a standby daemon take
+//! over, return the tokens that quotas have *withheld* (assumed spent), and set cluster time back.
+//!
+//! A *dataset* is the data of a region's store (its Redis) since that was last empty. *Cluster time* is the
+//! wall-clock time that a majority of the regions' clocks has reached. A *member* is a region's Raft node, or
+//! a *witness*, which only votes.
 
 use super::{ChangeNote, Join, RegionId};
 use quorate_quota::amount::Micros;
@@ -12,32 +16,33 @@ pub struct DescribeDataset {
     /// The nonce of the [`Join`] that began the region's epoch.
     pub nonce: u64,
     pub gaps: Gaps,
-    /// For new data: the time from the proposal until nobody can use the former data any more.
+    /// For a new dataset: the time from this proposal until no daemon can use the previous dataset any more.
     pub starts_in: Option<Micros>,
 }
 
-/// The windows whose spending a region does not know.
+/// The quota windows whose spending a region has lost with its store's data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gaps {
-    /// The store lacks the windows that began by this cluster time. `None` if nothing was spent before its
-    /// data.
+    /// The store has lost counts of the windows that began by this cluster time. `None` if nothing was spent
+    /// before its present dataset began.
     pub store: Option<Micros>,
-    /// The accounts of `split` quotas lack the windows that began by this cluster time.
+    /// The daemon's own copies of the spending of `split` quotas (their *accounts*) lack the windows that
+    /// began by this cluster time.
     pub accounts: Micros,
-    /// Replicas may have spent each account's advance.
+    /// The region's replicas may have spent the tokens that each account has allowed them in advance.
     pub has_advances: bool,
 }
 
 impl Gaps {
-    /// Whether the store lacks a part of the window that begins at `start`.
+    /// Whether the store has lost counts of the window that begins at `start`.
     #[must_use]
     pub fn store_lacks(&self, start: Micros) -> bool {
         self.store.is_some_and(|until| start <= until)
     }
 }
 
-/// Lets the region's standby continue its data. The member promises to start no other data before a
-/// [`Join`] of its own has committed, which withdraws the offer.
+/// Allows the region's standby daemon to take over the present dataset. The member promises to start no other
+/// dataset before a [`Join`] of its own has committed, which withdraws the offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferDataset {
     pub region: RegionId,
@@ -45,14 +50,15 @@ pub struct OfferDataset {
     pub nonce: u64,
 }
 
-/// A standby's [`Join`]. It applies only while this data is [on offer](OfferDataset), and keeps the offer.
+/// A standby daemon's [`Join`]. It applies only while this dataset is [on offer](OfferDataset), and does not
+/// withdraw the offer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeOver {
     pub join: Join,
     pub dataset_id: u64,
 }
 
-/// Gives back what quotas [withhold](crate::Withholding) in their running windows.
+/// Returns the tokens that quotas [withhold](crate::Withholding) (assume spent) in their running windows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GiveBack {
     /// The [policies' ids](crate::PolicyView::id).
@@ -66,8 +72,8 @@ pub struct GiveBack {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GiveBackScope {
     All,
-    /// Only those whose usage is complete, and so proves what is unspent.
-    /// Buckets that a gap marks get nothing.
+    /// Only the buckets whose usage is complete, and so proves what is unspent. Buckets whose usage may be
+    /// missing get nothing.
     Counted,
 }
 
@@ -75,7 +81,7 @@ pub enum GiveBackScope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recounted {
     pub region: RegionId,
-    /// False if the store has refused the search.
+    /// False if the store has refused the search for usage, so some may be missing.
     pub is_whole: bool,
 }
 
@@ -83,7 +89,8 @@ pub struct Recounted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetBack {
     pub by: Micros,
-    /// The number of earlier set-backs that the proposer knows of. If the pool's differs, nothing changes.
+    /// How many times the proposer knows cluster time to have been set back. If the pool's count differs,
+    /// nothing changes.
     pub set_backs: u64,
     pub note: ChangeNote,
 }

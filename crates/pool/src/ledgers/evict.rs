@@ -1,4 +1,5 @@
-//! Incremental eviction of ledgers that carry no information.
+//! Incremental eviction of ledgers that are no longer needed: idle ones, and those of ended windows. A
+//! *ledger* records which region holds how much of one bucket's pool.
 
 use crate::capacity::PoolCapacity;
 use crate::cluster::Cluster;
@@ -13,16 +14,18 @@ use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 
-/// From this feature level on, the scan of a large pool also advances with time. Operations alone do not keep
-/// up with a stream of new buckets, and would free nothing after it.
+/// From this feature level on, the eviction scan of a large pool also advances with time, and not only with
+/// each operation. Otherwise it would fall behind a stream of new buckets, and free nothing once that stream
+/// ends.
 const SCANS_BY_TIME: u32 = 5;
 /// A pool with at least this many ledgers is large.
 const LARGE: usize = 1_000;
-/// The time for one scan of a large pool.
+/// How long the eviction scan takes to examine every ledger of a large pool.
 const SCAN_TIME: Micros = Micros::seconds(30);
-/// The most ledgers that elapsed time makes one entry examine.
+/// The most ledgers that one log entry examines because time has passed.
 const TIMED_STEP_MAX: usize = 4_096;
-/// Bucket ids are hashes, so the first ledgers are a random sample.
+/// How many ledgers are measured to estimate the memory of all. Bucket ids are hashes, so the first ledgers
+/// are a random sample.
 const SAMPLE: usize = 256;
 /// The memory of a ledger with one record, as `benches/pool_scale.rs` measures it.
 const LEDGER_BYTES: usize = 209;
@@ -30,6 +33,7 @@ const LEDGER_BYTES: usize = 209;
 const WINDOW_BYTES: usize = 64;
 
 impl Ledgers {
+    /// Whether the eviction scan advances with time, and not only with each operation.
     pub(crate) fn scans_by_time(&self, cluster: &Cluster) -> bool {
         cluster.feature_level() >= SCANS_BY_TIME && self.buckets.len() >= LARGE
     }
@@ -88,8 +92,8 @@ impl Ledgers {
         }
     }
 
-    /// Call this when cluster time is set back to `now`, having `reached` a later time. Drops the ledgers of
-    /// the windows whose buckets the stores will have dropped before they begin again.
+    /// Call this when cluster time is set back from `reached` to `now`. Drops the ledgers of windows that now
+    /// lie in the future, if the stores' buckets for them expire before those windows begin again.
     pub(crate) fn drop_future(&mut self, limits: &mut Limits, now: Micros, reached: Micros) {
         let is_gone = |window: Window| (window.end - reached).or_zero() < window.start - now;
         let gone = self.windows.iter().filter(|(_, open)| is_gone(open.window)).map(|(bucket, _)| *bucket);
@@ -106,7 +110,8 @@ impl Ledgers {
     }
 }
 
-/// Whether a ledger without a window holds what a new one would.
+/// Whether a ledger without a window has about the tokens that a new ledger would, so that evicting it
+/// changes nothing.
 fn is_as_full_as_new(ledger: &Ledger, capacity: PoolCapacity<'_>, now: Micros) -> bool {
     let keeps_unspent =
         capacity.feature_level >= KEEPS_UNSPENT && !capacity.permits && !capacity.has_layout();

@@ -1,8 +1,9 @@
-//! Policy changes for counted limits.
+//! Policy changes for *counted limits*: sliding windows and concurrency limits, in which a region's store
+//! counts each admitted request for a time (the *span*).
 //!
-//! Admissions under the old shares keep counting for one span. If only the limit's size changes, all shares
-//! move in one direction, so usage stays within the larger limit. If shares move between regions, a grown
-//! share stays capped for one span. A change in the kind of counting starts from zero.
+//! Requests admitted under the regions' old shares keep counting for one span. If only the limit's size
+//! changes, all shares move in one direction, so usage stays within the larger limit. If shares move between
+//! regions, a grown share stays capped for one span. A change in the kind of counting starts from zero.
 
 use super::revision::PolicyRevision;
 use super::slot::PolicySlot;
@@ -10,14 +11,16 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::InitialLevel;
 use quorate_quota::counted::CountKind;
 
-/// Whether the newest revision starts counting, or counts in a different way.
+/// Whether the policy's newest revision turns it into a counted limit, or changes how it counts, so that
+/// counts start from zero.
 pub(super) fn restarts_counting(slot: &PolicySlot) -> bool {
     let mut last = slot.revisions.iter().rev();
     let (Some(now), before) = (last.next(), last.next()) else { return false };
     now.counts().is_some() && before.is_some_and(|before| !same_counts(before, now))
 }
 
-/// The effect of settling version `settled`, or `None` if the limit is not counted.
+/// How the regions' shares must be capped when policy version `settled` settles. `None` if the limit is not a
+/// counted one.
 pub(super) fn counted_change(slot: &PolicySlot, settled: u64) -> Option<CountedChange> {
     let (_, span) = slot.revisions.last()?.counts()?;
     let settling = slot.revisions.iter().filter(|revision| revision.from <= settled);
@@ -34,7 +37,7 @@ pub(super) fn counted_change(slot: &PolicySlot, settled: u64) -> Option<CountedC
     })
 }
 
-/// The effect of a settled change on the caps of a counted limit.
+/// How a settled change affects the temporary caps on the regions' shares of a counted limit.
 pub(super) struct CountedChange {
     /// Set if shares moved between regions: how much the longest replaced span exceeds the new one.
     moved: Option<Micros>,
@@ -43,7 +46,8 @@ pub(super) struct CountedChange {
 }
 
 impl CountedChange {
-    /// The caps after settling. `recounted` applies only if shares moved.
+    /// Each region's cap after the change has settled. The newly computed caps in `recounted` apply only if
+    /// shares have moved between regions.
     pub(super) fn caps(self, recounted: Vec<Option<InitialLevel>>) -> Vec<Option<InitialLevel>> {
         let regions = recounted.len();
         let mut caps = match self.moved {
@@ -58,7 +62,8 @@ impl CountedChange {
     }
 }
 
-/// Whether both revisions count in the same way. Permits do so regardless of their TTL.
+/// Whether both revisions count requests in the same way. Two concurrency limits always do, regardless of
+/// their TTL.
 fn same_counts(a: &PolicyRevision, b: &PolicyRevision) -> bool {
     match (a.counts(), b.counts()) {
         (Some((CountKind::Permits, _)), Some((CountKind::Permits, _))) => true,

@@ -1,4 +1,6 @@
-//! One policy as of one version, and the bounds on reserves across several revisions.
+//! A *revision* is one policy as of one version of all policies. Regions may act on several *live* revisions
+//! while a change spreads, and this module bounds their reserves across those. A *reserve* is the part of a
+//! bucket's limit that a region may spend without asking the pool.
 
 use crate::cluster::Cluster;
 use quorate_bugs::{Bug, planted};
@@ -28,12 +30,13 @@ impl PolicyRevision {
         permits && self.division.as_ref().is_some_and(|division| division.pooled)
     }
 
-    /// How long a store keeps a permit, or zero for other limits.
+    /// How long a store counts a permit (a slot of a concurrency limit), or zero for other limits.
     pub(super) fn permit_lifetime(&self) -> Micros {
         if let Some((CountKind::Permits, span)) = self.counts() { span } else { Micros::ZERO }
     }
 
-    /// A removed policy acts as a limit of zero until the removal settles.
+    /// The revision that removes a policy. It acts as a limit of zero until all regions have acknowledged the
+    /// removal and it has settled.
     pub(super) fn removed(regions: usize, from: u64) -> Self {
         let shares = vec![Share::default(); regions];
         let division =
@@ -46,7 +49,8 @@ impl PolicyRevision {
         self.division.as_ref().map(|division| division.shares.get(region).copied().unwrap_or_default())
     }
 
-    /// The kind and span of a counted limit, or `None` for other limits.
+    /// For a sliding or concurrency limit that stores count: the algorithm, and how long each request counts.
+    /// `None` for other limits.
     pub(super) fn counts(&self) -> Option<(CountKind, Micros)> {
         CountKind::of(self.policy.as_ref()?)
     }
@@ -71,7 +75,8 @@ pub(super) fn smallest_reserve(revisions: &[PolicyRevision], now: &Division, reg
         .fold(share, |least, share| least.capped_by(&share))
 }
 
-/// A region's largest reserve from its acknowledged version on.
+/// The largest reserve (rate and burst) that a region may be using, given that it has acknowledged version
+/// `acked`.
 pub(super) fn largest_reserve(revisions: &[PolicyRevision], acked: u64, region: usize) -> (Rate, Tokens) {
     let ends = revisions.iter().skip(1).map(|next| next.from).chain([u64::MAX]);
     let acked = if planted(Bug::ShrinkUnacknowledged) { u64::MAX.saturating_sub(1) } else { acked };

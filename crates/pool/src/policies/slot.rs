@@ -1,4 +1,9 @@
-//! One policy across its live versions, with the reserves and pool capacity derived from them.
+//! A policy's *slot*: its id, its live revisions, and the reserves and pool capacity derived from them.
+//!
+//! A *revision* is one state of the policy. It is *live* while some region may still act on it. A policy
+//! change has *settled* once all regions have acknowledged it and older leases have expired. A *reserve* is
+//! the part of a bucket's limit that a region may spend without asking the pool. A *ledger* records which
+//! region holds how much of one bucket's pool.
 
 use super::revision::{PolicyRevision, largest_reserve, smallest_reserve};
 use crate::cluster::Cluster;
@@ -26,8 +31,9 @@ pub(crate) const KEEPS_UNSPENT: u32 = 5;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PolicySlot {
     pub(crate) id: u32,
+    /// The policy's name.
     pub(super) name: Arc<str>,
-    /// Oldest first, starting with the revision of the settled version. Never empty.
+    /// The policy's live revisions, oldest first, starting with that of the settled version. Never empty.
     pub(crate) revisions: Vec<PolicyRevision>,
     /// The reserve that each region may use.
     usable: Vec<Share>,
@@ -37,7 +43,7 @@ pub(crate) struct PolicySlot {
     /// change creates no tokens. While a change settles it may hold more than the pool can grant (see
     /// [`KEEPS_UNSPENT`]).
     pub(crate) initial_ledger: Ledger,
-    /// The limit minus all counted reserves.
+    /// The pool's rate and burst: the limit minus the largest reserves that regions may be using.
     pub(crate) pool: (Rate, Tokens),
 }
 
@@ -69,7 +75,8 @@ impl PolicySlot {
         self.policy().is_some_and(|policy| policy.period().is_some())
     }
 
-    /// Whether the policy in force [is sized](Policy::is_sized).
+    /// Whether the policy in force [is sized](Policy::is_sized): its limit can differ between buckets, as
+    /// with customers' plans.
     pub(crate) fn is_sized(&self) -> bool {
         self.policy().is_some_and(|policy| policy.is_sized())
     }
@@ -89,7 +96,8 @@ impl PolicySlot {
         self.policy().is_some_and(|policy| policy.leases_rate())
     }
 
-    /// See [`Policy::has_liveness_leases`].
+    /// Whether the policy's leases last until their region's liveness deadline. See
+    /// [`Policy::has_liveness_leases`].
     pub(crate) fn has_liveness_leases(&self) -> bool {
         self.policy().is_some_and(|policy| policy.has_liveness_leases())
     }
@@ -99,13 +107,13 @@ impl PolicySlot {
         self.policy().is_some_and(|policy| policy.has_standing_allotments())
     }
 
-    /// The version since which the limit is divided as it is now.
+    /// The policy version since which the limit has had its present division into reserves and pool.
     pub(crate) fn divided_since(&self) -> u64 {
         self.revisions.last().map_or(0, |revision| revision.from)
     }
 
-    /// Whether an unsettled change leaves the pool or a reserve less than leases and stored buckets were
-    /// sized for.
+    /// Whether an unsettled change shrinks the pool or a reserve, so that regions must resize their leases
+    /// and stored buckets.
     pub(crate) fn outdates_leases(&self) -> bool {
         // The policy's default size says nothing about its customers' sizes.
         let now =
@@ -121,7 +129,7 @@ impl PolicySlot {
         leased.filter_map(|revision| revision.division.as_ref()).any(is_larger)
     }
 
-    /// Whether any live revision leases permits.
+    /// Whether any live revision is a concurrency limit with a pool.
     pub(super) fn leases_permits(&self) -> bool {
         self.revisions.iter().any(PolicyRevision::leases_permits)
     }
@@ -141,7 +149,7 @@ impl PolicySlot {
         self.revisions.iter().rev().find_map(|revision| revision.policy.as_deref())
     }
 
-    /// Whether only one revision is live.
+    /// Whether the policy has no pending change, so that only one revision is live.
     pub(crate) fn is_settled(&self) -> bool {
         self.revisions.len() == 1
     }
@@ -194,12 +202,12 @@ impl PolicySlot {
             && self.latest_policy().is_some_and(|old| (&old.limit, old.mode) != (&policy.limit, policy.mode))
     }
 
-    /// Whether this is a removed quota that had the windows of `policy`.
+    /// Whether this is a removed quota whose windows had the same period as those of `policy`.
     pub(super) fn had_windows_of(&self, policy: &Policy) -> bool {
         self.removed_quota().is_some_and(|quota| quota.period() == policy.period())
     }
 
-    /// Whether this is a quota whose removal is among the `settled` versions.
+    /// Whether this is a quota that was removed in a version up to `settled`.
     pub(super) fn is_retired(&self, settled: u64) -> bool {
         self.removed_quota().is_some() && self.divided_since() <= settled
     }
@@ -209,8 +217,8 @@ impl PolicySlot {
         before.policy.as_deref().filter(|policy| removal.policy.is_none() && policy.period().is_some())
     }
 
-    /// Changes a removed quota to `policy`, as if it had stayed. Every region uses its former reserve or
-    /// none.
+    /// Brings a removed quota back as `policy`, as if it had been changed and never removed. That is safe
+    /// because every region uses its former reserve or none.
     pub(super) fn continue_quota(&mut self, policy: &Policy, cluster: &Cluster, version: u64) {
         self.revisions.pop();
         self.revise(Some(policy), cluster, version);
@@ -233,7 +241,8 @@ impl PolicySlot {
         };
         let (before, after) = (last.permit_lifetime(), new.permit_lifetime());
         if before.is_positive() && after.is_positive() {
-            // Keep the end time of caps from an earlier change, although the lifetime differs.
+            // A share that an earlier change has capped keeps the cap's end time, although the permits'
+            // lifetime changes.
             self.initial_levels.iter_mut().flatten().for_each(|initial| initial.at += before - after);
         }
         // A change that keeps all amounts needs no acknowledgement. The exceptions are a shorter permit
@@ -252,8 +261,9 @@ impl PolicySlot {
         bounded
     }
 
-    /// Gives the former revisions at least the newest shares, so that those can be used at once. That is safe
-    /// where one region serves and nothing has moved: a part then grows only with the whole limit.
+    /// Raises the shares in all former revisions to at least the newest ones, so that those can be used at
+    /// once. That is safe if one region serves and no capacity has moved between reserve and pool: a share
+    /// then grows only with the whole limit.
     pub(super) fn grow_shares_at_once(&mut self) {
         let Some((newest, former)) = self.revisions.split_last_mut() else { return };
         let Some(now) = &newest.division else { return };
@@ -275,8 +285,8 @@ impl PolicySlot {
         }
     }
 
-    /// Drops revisions superseded by version `settled`, apart from the last of a quota that `retires`.
-    /// Returns whether to keep the slot, and whether to drop its ledgers.
+    /// Drops the revisions that version `settled` supersedes. If `retires` is set, a removed quota keeps its
+    /// last revision before the removal. Returns whether to keep the slot, and whether to drop its ledgers.
     pub(super) fn forget_before(&mut self, settled: u64, retires: bool) -> (bool, bool) {
         let was = self.revisions.len();
         let kept = if retires && self.removed_quota().is_some() { 2 } else { 1 };
@@ -333,9 +343,9 @@ impl PolicySlot {
         self.clip_unspent(feature_level);
     }
 
-    /// The pool's rate and burst while a change settles. The largest live limit holds until its version is
-    /// superseded, so it has room for the old reserves. Versions settle one by one, and the pool must fit at
-    /// each step, because settling cannot take a lease back.
+    /// The pool's rate and burst while a change settles. The largest live limit applies until its version is
+    /// superseded, so the old reserves are deducted from that limit. Versions settle one by one, and settling
+    /// cannot take a lease back. So the result is the smallest pool of any of those steps.
     fn pool_while_settling(&self, settled: (Rate, Tokens), acked: &[u64]) -> (Rate, Tokens) {
         let steps = (0..self.revisions.len()).filter_map(|first| self.revisions.get(first..));
         steps.fold(settled, |(rate, burst), live| {
@@ -378,17 +388,19 @@ impl PolicySlot {
     }
 }
 
-/// The sum of the reserves that count while these revisions are live.
+/// The total rate and burst of the largest reserves that regions may be using under the `live` revisions,
+/// given the version that each has acknowledged.
 pub(super) fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens) {
     let counted = acked.iter().enumerate().map(|(i, acked)| largest_reserve(live, *acked, i));
     counted.fold(Default::default(), |(r, b): (Rate, Tokens), (rate, cap)| (r + rate, b + cap))
 }
 
-/// The reserves' part of a raised `rate`, under the revisions that some region may still use.
+/// How much of a raised `rate` would go to the reserves under the older revisions that some region may still
+/// use.
 ///
-/// Such a region's expired buckets may count as refilled at its part of an earlier, higher rate: see
-/// [`AbsentLevel`](quorate_quota::bucket::AbsentLevel). So the pool's part grows only once all have
-/// acknowledged.
+/// Such a region may treat its expired buckets as refilled at its part of an earlier, higher rate: see
+/// [`AbsentLevel`](quorate_quota::bucket::AbsentLevel). So the pool's part of the rate grows only once all
+/// regions have acknowledged.
 fn parts_of(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
     let acked_by_all = acked.iter().copied().min().unwrap_or_default();
     let in_use = live.iter().zip(live.iter().skip(1)).filter(|(_, next)| next.from > acked_by_all);

@@ -1,11 +1,12 @@
-//! Removes an erased customer's rows from the table of usage.
+//! Removes an erased customer's rows from the usage table. A *usage row* is what one bucket has used in one
+//! window, for billing.
 
 use super::{RowKey, Usage};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 
 impl Usage {
-    /// The buckets of all the customer's rows, also of those that wait for the sweep.
+    /// The buckets of all the customer's usage rows, including expired rows that have not been removed yet.
     pub(crate) fn buckets_of(&self, customer: CustomerId) -> impl Iterator<Item = BucketId> {
         let bound = |fill| RowKey::of(customer.mark(BucketId([fill; 16])));
         self.rows.range(bound(0)..=bound(u8::MAX)).map(|(key, _)| key.bucket())

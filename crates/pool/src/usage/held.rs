@@ -1,4 +1,8 @@
-//! What open estimates hold of each bucket, and what lapsed ones have given back.
+//! The tokens that open estimates *hold* of each bucket, and those that lapsed estimates have refunded.
+//!
+//! An *estimate* is a provisional charge for a request. It is *open* until the caller *settles* it with the
+//! real cost, or until it *lapses* (times out). A *usage row* is what one bucket has used in one window, for
+//! billing.
 
 use super::Usage;
 use quorate_bugs::{Bug, planted};
@@ -11,42 +15,46 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct EstimateTotals {
     /// How many estimates are open.
     open: i64,
+    /// The tokens that the open estimates have charged.
     pub(super) held: i64,
+    /// The tokens that were refunded because estimates lapsed.
     pub(super) abandoned: i64,
 }
 
 impl Usage {
-    /// What open estimates have charged to a bucket, even one without a row.
+    /// The tokens that open estimates have charged to a bucket, even one without a usage row.
     #[must_use]
     pub fn held(&self, bucket: BucketId) -> i64 {
         self.estimated.get(&bucket).map_or(0, |estimated| estimated.held)
     }
 
+    /// Whether the bucket has an open estimate.
     pub(crate) fn is_held(&self, bucket: BucketId) -> bool {
         self.estimated.get(&bucket).is_some_and(|estimated| estimated.open > 0)
     }
 
-    /// Whether a bucket's row in this `window` is final. An open estimate keeps only its own rows from being
-    /// final, so that no other invoice waits for it.
+    /// Whether a bucket's usage in this `window` can no longer change. An open estimate keeps only the
+    /// buckets that it has charged from being final, so that no other invoice waits for it.
     pub(crate) fn is_final(&self, bucket: BucketId, window: Window) -> bool {
         window.end <= self.final_until && (!self.is_held(bucket) || planted(Bug::HeldRowFinal))
     }
 
-    /// Adds this number of open `estimates`, which have charged these `tokens`. Both are negative to remove
-    /// some.
+    /// Adds this number of open `estimates` to a bucket, and the `tokens` that they have charged. Both are
+    /// negative to remove estimates.
     pub(crate) fn hold(&mut self, bucket: BucketId, estimates: i64, tokens: i64) {
         self.change_estimated(bucket, |of| {
             (of.open, of.held) = (of.open.saturating_add(estimates), of.held.saturating_add(tokens));
         });
     }
 
+    /// Adds `tokens` that lapsed estimates have refunded to a bucket's row, unless that is final.
     pub(crate) fn add_abandoned(&mut self, bucket: BucketId, tokens: i64) {
         if self.row(bucket).is_some_and(|row| !row.is_final) {
             self.change_estimated(bucket, |of| of.abandoned = of.abandoned.saturating_add(tokens).max(0));
         }
     }
 
-    /// Counts an estimate for which the pool has no room.
+    /// Counts an estimate as dropped, because the pool's table of estimates is full.
     pub(crate) fn note_dropped(&mut self) {
         self.dropped = self.dropped.saturating_add(1);
     }

@@ -1,4 +1,7 @@
-//! Which rows of usage are evicted when the table is full.
+//! Decides which usage rows are evicted when the table is full. A *usage row* is what one bucket has used in
+//! one window, for billing. A *period* is all rows of one policy's window. A *stranger* is a tenant that is
+//! not a registered customer. A *further key* is a customer's bucket for a further attribute, such as a
+//! model.
 //!
 //! | a new row of | fits while the table has less than | may push out the oldest final periods of |
 //! | --- | --- | --- |
@@ -6,12 +9,12 @@
 //! | a customer's further key | one and a half times that | strangers, and then customers |
 //! | a customer | twice that | the same |
 //!
-//! Meters follow the same table, and push out only each other. Invoices rest on the rows of limits, so those
-//! push out any period of a meter before all else, even a running one.
+//! Meters, which count usage without a limit, follow the same table, and push out only each other. Invoices
+//! rest on the rows of limits, so those push out any period of a meter before all else, even a running one.
 //!
-//! A period is evicted whole, so strangers and customers have theirs on different *shelves*. A shelf is a
-//! suffix of the policy's name in [`Usage::numbers`]. Further keys that come beyond the limit get a shelf by
-//! their customer, whose size is what that customer has taken of the room.
+//! A period is evicted whole, so strangers and customers have separate periods, on different *shelves*. A
+//! shelf is a suffix of the policy's name in [`Usage::numbers`]. Once the table is at its limit, new further
+//! keys go on a shelf chosen by their customer. That shelf's size shows how much room the customer has taken.
 
 use super::{RowKey, SWEEP_STEP, USAGE_ROWS_MAX, Usage};
 use quorate_quota::amount::Micros;
@@ -20,21 +23,24 @@ use quorate_quota::customers::Tenant;
 use quorate_quota::usage::UsagePeriod;
 use std::sync::Arc;
 
+/// The shelf (name suffix) for the periods of unregistered tenants.
 const STRANGERS: &str = "";
+/// The shelf (name suffix) for the periods of registered customers.
 const CUSTOMERS: &str = "\0";
-/// The shelves of meters begin with this.
+/// The prefix of the shelves for meters.
 const METERS: &str = "\0m";
-/// Customers share this many shelves for their further keys.
+/// The number of shelves over which customers' further keys are spread once the table is at its limit.
 const FURTHER_SHELVES: u64 = 1_024;
-/// One shelf for further keys holds the limit divided by this in each period, and at least
-/// [`FURTHER_ROWS_MIN`].
+/// In each period, one shelf for further keys holds at most the table's row limit divided by this, but at
+/// least [`FURTHER_ROWS_MIN`] rows.
 const FURTHER_PART: usize = 32;
 const FURTHER_ROWS_MIN: usize = 16;
 
-/// A period's end, start, and policy with its shelf.
+/// Identifies a period: its window's end and start, and the policy's name with the shelf appended.
 pub(super) type PeriodKey = (Micros, Micros, Arc<str>);
 
-/// Whom a row of usage belongs to, and whether it is a meter's.
+/// What kind of tenant a usage row belongs to, and whether its policy is a meter. That decides how soon the
+/// row is evicted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RowOwner {
     pub(crate) tenant: Tenant,
@@ -55,10 +61,10 @@ type OwnerOf<'a> = &'a dyn Fn(&str, BucketId) -> RowOwner;
 /// The cap on rows, and the state of eviction, while one report is applied.
 pub(crate) struct UsageRoom<'a> {
     rows_max: usize,
-    /// `None` below feature level 9, where all rows are alike.
+    /// Finds each row's owner. `None` below feature level 9, where all rows are evicted alike.
     owner_of: Option<OwnerOf<'a>>,
-    /// These flags skip searches that have already failed: for a period to evict before customers', and for
-    /// periods of meters.
+    /// These three flags skip searches that have already failed during this report: for a period to evict
+    /// before customers' periods, for any meter's period, and for a meter's final period.
     has_only_customers: bool,
     has_no_meter: bool,
     has_no_final_meter: bool,
@@ -76,7 +82,8 @@ impl<'a> UsageRoom<'a> {
         }
     }
 
-    /// Room for `rows_max` rows. `owner_of` takes a policy's name and a bucket.
+    /// The eviction state for a table of at most `rows_max` rows. `owner_of` takes a policy's name and a
+    /// bucket.
     pub(crate) fn new(rows_max: usize, owner_of: OwnerOf<'a>) -> Self {
         let (has_only_customers, has_no_meter, has_no_final_meter) = Default::default();
         Self { rows_max, owner_of: Some(owner_of), has_only_customers, has_no_meter, has_no_final_meter }
@@ -87,6 +94,7 @@ impl<'a> UsageRoom<'a> {
     }
 }
 
+/// The key of the period `of` on this `shelf`.
 pub(super) fn key_on(shelf: &str, of: &UsagePeriod) -> PeriodKey {
     let name = if shelf.is_empty() { Arc::clone(&of.policy) } else { [&*of.policy, shelf].concat().into() };
     (of.window.end, of.window.start, name)
@@ -141,7 +149,7 @@ impl Usage {
         }
     }
 
-    /// Drops the oldest period of a meter that may go for a new row of this `owner`. Returns whether there
+    /// Evicts the oldest period of a meter that a new row of this `owner` may push out. Returns whether there
     /// was one.
     fn drop_meter(&mut self, owner: RowOwner, room: &mut UsageRoom<'_>) -> bool {
         let has_none = if owner.is_meter { &mut room.has_no_final_meter } else { &mut room.has_no_meter };
@@ -157,7 +165,7 @@ impl Usage {
         *has_none = found.is_none();
         let Some((name, number, of)) = found else { return false };
         self.drop_early(number);
-        // Later reports may bring some of its rows back.
+        // Later reports may bring some of the evicted rows back, so mark the period as incomplete.
         let number = self.number_of(&of, split(&name).1);
         self.periods.get_mut_cow(&number).into_iter().for_each(|period| period.is_incomplete = true);
         true
@@ -168,7 +176,8 @@ impl Usage {
         self.dropped = self.dropped.saturating_add(u64::try_from(rows).unwrap_or(u64::MAX));
     }
 
-    /// Drops periods until the table has less than `most` rows. Returns whether it has.
+    /// Evicts periods until the table has fewer than `most` rows. Returns false if too few may be evicted for
+    /// this `owner`.
     fn make_room(&mut self, most: usize, owner: RowOwner, room: &mut UsageRoom<'_>) -> bool {
         while self.size() >= most {
             if self.drop_meter(owner, room) {
@@ -177,7 +186,8 @@ impl Usage {
                 return false;
             }
             let oldest = || self.numbers.into_iter().take_while(|((end, ..), _)| *end <= self.final_until);
-            // The rows of a customer who has exceeded its room go with the strangers'.
+            // A customer's further keys that have overflowed their shelf are evicted as early as strangers'
+            // rows.
             let goes_first = |((.., name), number): &(&PeriodKey, &u64)| match split(name).1 {
                 STRANGERS => true,
                 CUSTOMERS => false,

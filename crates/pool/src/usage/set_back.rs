@@ -1,4 +1,4 @@
-//! Adjusts the table of usage when cluster time is set back.
+//! Adjusts the usage table when an operator sets cluster time back, after the clocks were wrongly ahead.
 
 use super::Usage;
 use quorate_quota::amount::Micros;
@@ -6,12 +6,13 @@ use quorate_quota::calendar::WALL_MAX;
 use std::sync::Arc;
 
 impl Usage {
-    /// The start of the first window with rows that has not begun at cluster time `now`.
+    /// The start of the first window that has recorded usage although it has not begun at cluster time `now`.
     pub(crate) fn first_start_after(&self, now: Micros) -> Option<Micros> {
         self.numbers.into_iter().map(|((_, start, _), _)| *start).filter(|start| now < *start).min()
     }
 
-    /// Opens the windows again that have not ended at cluster time `now`, and ends the known gaps by then.
+    /// Reopens the windows that have not ended at cluster time `now`. Also lowers the recorded times of lost
+    /// usage to `now`, unless a loss has no end.
     pub(crate) fn set_back(&mut self, now: Micros) {
         self.final_until = self.final_until.min(now);
         for reporter in self.reporters.values_mut() {
