@@ -4,10 +4,11 @@
 //! regions rely on it.
 //!
 //! A restarted daemon replays its log from the last snapshot, and may reach no peer that knows the commit
-//! index. Its local pool may then show an older version that gives this region a larger share. The region
-//! therefore persists a version before acknowledging it, and never uses an older one.
+//! index. Its copy of the pool may then show an older version that gives this region a larger share of a
+//! limit. The region therefore persists a version before acknowledging it, and never uses an older one.
 //!
-//! It persists version 1 with its first store session, so that later daemons know that it may have spent.
+//! The region persists version 1 when it first uses its store (its Redis), so that later daemons know that it
+//! may have spent tokens.
 
 use super::data_dir::{ACKNOWLEDGED_FILE, read_or_default, write_durably};
 use super::error::RaftError;

@@ -1,7 +1,7 @@
 //! The leader batches proposals into log entries.
 //!
-//! All waiting proposals, local or forwarded, share one entry. The leader stamps the entry when it closes it,
-//! so the stamp is later than every lease request in it.
+//! All waiting proposals, local or forwarded, share one entry. The leader *stamps* the entry with its term
+//! and monotonic time when it closes the batch, so the stamp is later than every lease request in it.
 
 use super::error::ProposeError;
 use super::local_pool::LocalPool;
@@ -30,7 +30,7 @@ use tracing::field::Empty;
 const QUEUE_MAX: usize = 1_024;
 /// The most bytes of proposals that are queued or in flight.
 const QUEUE_BYTES_MAX: usize = 16 * 1_024 * 1_024;
-/// The most entries that await their commit.
+/// The most log entries that may be appended and not yet committed.
 const IN_FLIGHT_MAX: usize = 64;
 /// While entries are in flight, the next one waits this long for more proposals.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -55,6 +55,7 @@ struct Proposal {
     /// The first to set this flag wins.
     is_taken: Arc<AtomicBool>,
     reply: oneshot::Sender<ProposeResult>,
+    /// Reserves this proposal's size of `QUEUE_BYTES_MAX` until it is answered.
     queue_bytes: OwnedSemaphorePermit,
     /// The proposer's trace context.
     cause: Option<SpanLink>,
@@ -178,8 +179,8 @@ impl Batcher {
         batch
     }
 
-    /// Returns this node's leader id, or `None` if it does not lead. Waits for its Raft clock, which starts
-    /// when it applies its own first entry.
+    /// Returns this node's leader id, or `None` if it does not lead. Waits until the node can stamp entries,
+    /// which it can once it has applied its own first entry.
     async fn await_leadership(&self) -> Option<LeaderId> {
         let deadline = Instant::now() + NEW_LEADER_TIMEOUT;
         let mut metrics = self.raft.server_metrics();
@@ -209,10 +210,12 @@ impl Batcher {
 struct Batch {
     ops: Vec<Op>,
     bytes: usize,
-    /// An operation in the batch reports a policy outcome. An entry has room for only one.
+    /// An operation in the batch reports its result in `Applied::policies`. An entry has room for only one
+    /// such result.
     has_policy_outcome: bool,
     replies: Vec<oneshot::Sender<ProposeResult>>,
     queue_bytes: Vec<OwnedSemaphorePermit>,
+    /// The trace contexts of the proposers.
     causes: Vec<SpanLink>,
 }
 

@@ -1,4 +1,5 @@
-//! Notifications about applied entries, coalesced so that readers may be slow.
+//! Notifies readers of what applied log entries have changed in the pool. Each reader has a *feed*, which
+//! coalesces changes so that the reader may be slow.
 
 use quorate_pool::{Applied, Entry, Op, PolicyOutcome, RateRequest, RegionId};
 use quorate_quota::amount::Tokens;
@@ -7,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::Notify;
 
-/// The most lease records that a feed lists. Beyond that, it sets [`PoolChanges::everything`].
+/// The most changed lease records that a feed lists. Beyond that, it sets [`PoolChanges::everything`].
 pub const RECORDS_MAX: usize = 65_536;
 
 /// The changes since the reader's previous call of [`ChangeFeed::next`].
@@ -16,15 +17,15 @@ pub struct PoolChanges {
     /// The reader must rescan the pool, because a snapshot was installed or the changes were too many to
     /// list.
     pub everything: bool,
-    /// Lease records that were written.
+    /// The region and bucket of each lease record that was written.
     pub records: BTreeSet<(RegionId, BucketId)>,
-    /// Regions whose epoch changed.
+    /// The regions that have begun a new epoch (a new session of a daemon with the region's store).
     pub joined: BTreeSet<RegionId>,
     /// The cluster was founded, or the policies changed.
     pub policies: bool,
     /// The pool accepted a region's acknowledgement of a policy version or a reset.
     pub acknowledged: bool,
-    /// Buckets that were frozen because their ledger did not balance.
+    /// The buckets whose leases failed a consistency check, so that the pool grants nothing from them.
     pub breached: BTreeSet<BucketId>,
     /// A bucket was reset.
     pub resets: bool,

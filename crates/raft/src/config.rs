@@ -12,7 +12,8 @@ use std::time::Duration;
 /// The default of [`RaftConfig::rtt_max`].
 pub const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
-/// What to do about a peer below [`PEER_LEVEL_MIN`](quorate_pool::PEER_LEVEL_MIN).
+/// The advice for operators when a peer's feature level is below
+/// [`PEER_LEVEL_MIN`](quorate_pool::PEER_LEVEL_MIN), that is, its release is too old.
 pub const UPGRADE_ADVICE: &str = "this release runs only beside 0.7.0, so upgrade every region to 0.7.0 first and \
      finish that upgrade, or stop all daemons and start them with this release; see \
      docs/operating/upgrade.md#from-older-releases";
@@ -28,7 +29,8 @@ pub struct RaftConfig {
     pub regions: Vec<(RegionName, String)>,
     /// The initial voters that serve no callers. Identical in every region.
     pub witnesses: Vec<RegionName>,
-    /// False if the cluster exists already, so that this node waits for it however long nobody answers.
+    /// Whether this node may found a new cluster. If false, the cluster exists already, and the node waits
+    /// for it even if no peer answers.
     pub may_found: bool,
     /// Holds the log and the snapshots. It belongs permanently to one region of one cluster.
     pub data_dir: PathBuf,

@@ -24,8 +24,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// The marker file, which holds the directory's `NodeIdentity`.
 const MARKER_FILE: &str = "quorate.json";
-/// Marks a directory whose node id was wrong. Any other files in it are the daemon's own.
+/// The file that marks a data directory as free for a new node id, after its id turned out to be wrong. Any
+/// other files in the directory are the daemon's own.
 const UNASSIGNED_FILE: &str = "unassigned.json";
 const PEERS_FILE: &str = "peers.json";
 pub(super) const ACKNOWLEDGED_FILE: &str = "acknowledged.json";
@@ -42,7 +44,8 @@ pub(super) struct NodeIdentity {
     pub cluster: String,
     pub region: RegionName,
     pub node_id: u64,
-    /// Random, non-zero and below 2^53, so that every JSON reader preserves it.
+    /// The number that identifies this data directory. Random, non-zero and below 2^53, so that every JSON
+    /// reader preserves it.
     pub instance: u64,
 }
 
@@ -177,7 +180,7 @@ pub(super) fn close_to_others(dir: &Path) {
     }
 }
 
-/// The name of an entry that makes `dir` non-empty.
+/// The name of a file or folder that makes `dir` non-empty, if there is one.
 fn foreign_entry(dir: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -189,7 +192,8 @@ fn foreign_entry(dir: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// The instances of the peers that this node has met.
+/// The node id and instance (data directory number) of each peer that this node has met, as stored in
+/// `peers.json`.
 #[derive(Debug)]
 pub(super) struct KnownPeers {
     path: PathBuf,
@@ -265,7 +269,8 @@ impl KnownPeers {
     }
 }
 
-/// Lets the next start take `dir` as new, although a running daemon keeps more than Raft's files there.
+/// Marks `dir` so that the next start treats it as new, although it still holds files of the daemon that are
+/// not Raft's.
 pub(super) fn mark_unassigned(dir: &Path) -> io::Result<()> {
     write_durably(&dir.join(UNASSIGNED_FILE), &true)
 }

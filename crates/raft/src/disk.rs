@@ -11,7 +11,8 @@ use tokio::sync::watch;
 /// The pause between attempts to write after a failure.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Shared by a node's log, snapshots and network. With the default value, nothing retries a failed write.
+/// The health of the disk, and how far the log is synced. Shared by a node's log, snapshots and network. With
+/// the default value, nothing retries a failed write.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
     state: watch::Sender<DiskState>,
@@ -23,6 +24,7 @@ pub(crate) struct Disk {
 
 #[derive(Debug, Default)]
 struct DiskState {
+    /// Whether failed writes are retried. False once the node is stopping.
     retries: bool,
     log_error: Option<String>,
     snapshot_error: Option<String>,
@@ -124,7 +126,7 @@ impl Disk {
         self.commit_at_open.load(Ordering::SeqCst)
     }
 
-    /// Subscribes to [`Self::commit_synced`].
+    /// Subscribes to the highest commit index that is synced to disk ([`Self::commit_synced`]).
     pub fn synced_commits(&self) -> watch::Receiver<u64> {
         self.commit_synced.subscribe()
     }
@@ -138,8 +140,8 @@ impl Disk {
         *self.commit_synced.borrow()
     }
 
-    /// An upper bound on every commit index that [`Self::commit_synced`] has returned for this directory, in
-    /// any process.
+    /// The highest commit index that the log is known to hold: the one found at startup, or synced since. No
+    /// process has ever got a higher one from [`Self::commit_synced`] for this directory.
     pub fn commit_held(&self) -> u64 {
         self.commit_synced().max(self.commit_at_open())
     }

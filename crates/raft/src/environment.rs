@@ -26,6 +26,7 @@ pub(super) trait Environment: Send + 'static {
         client
     }
 
+    /// The hooks through which the simulation watches the node. The daemon's do nothing.
     fn observer(&self) -> Arc<dyn Observer> {
         Arc::new(NoObserver)
     }

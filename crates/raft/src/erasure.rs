@@ -1,5 +1,5 @@
-//! Removes erased customers' names from the data folder. The pool drops them at once, but earlier entries and
-//! snapshots still contain them.
+//! Removes the names of customers whose data was erased from the data directory. The pool drops them at once,
+//! but earlier log entries and snapshots still contain them.
 
 use super::log::LogStore;
 use super::node::RaftNode;
@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The file that holds the last [revision](quorate_pool::Erasures::revision) of erasures whose names are
-/// known to be gone from the folder.
+/// The file that records how far the data directory is free of erased names, as a
+/// [revision](quorate_pool::Erasures::revision) of the list of erasures.
 const FILE: &str = "erased";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Other regions get this long to confirm an erasure, and to fetch entries before those are purged.
 const GRACE: Duration = Duration::from_secs(2);
-/// How long one attempt waits for each of its steps.
+/// How long an attempt to replace the files waits for each of its steps, such as a snapshot.
 const STEP_WITHIN: Duration = Duration::from_secs(10);
 /// The longest pause between attempts. The pause lasts as long as the last attempt took, so that many
 /// erasures share one attempt.
@@ -50,7 +50,8 @@ pub(super) async fn drop_erased_names(node: Arc<RaftNode>, log: LogStore) {
     }
 }
 
-/// Deletes every file of the log and every snapshot that exists now, and notes the `revision`.
+/// Takes a new snapshot, deletes all log files and snapshots that precede it, and records that the directory
+/// is clean up to this `revision` of the erasures.
 async fn replace_files(node: &RaftNode, log: &LogStore, revision: u64) -> io::Result<()> {
     let index = log.end_file().await?;
     let has_reached = |id: Option<LogId>| id.is_some_and(|id| id.index >= index);

@@ -96,7 +96,8 @@ pub enum ProposeError {
     /// The proposal was sent but not answered in time. It may have taken effect, or may still do so.
     #[error("the proposal was not answered in time: it may have happened")]
     Unknown,
-    /// The entry was committed with a stamp of an earlier term and had no effect. Propose again.
+    /// The entry was committed under another leader than the one that timestamped it, and so had no effect.
+    /// Propose again.
     #[error("the proposal was refused because the leader changed: ask again")]
     Refused,
     /// The proposal exceeds [`OPS_MAX`] or [`ENTRY_BYTES_MAX`].

@@ -57,9 +57,9 @@ async fn until_leader(node: &RaftNode) {
     }
 }
 
-/// The operations that found the cluster. Its feature level is the lowest that any member has announced, or
-/// the level that the policies need if that is higher. A member that is still down, or too old, does not
-/// count: it can join only once it supports that level.
+/// The operations that found the cluster. Its feature level (the set of log operations that it uses) is the
+/// lowest that any node has announced, or the level that the policies need if that is higher. A node that is
+/// still down, or too old, does not count: it can join only once it supports that level.
 fn founding_ops(node: &RaftNode, policies: Vec<Policy>) -> Vec<Op> {
     let peers = &node.client.peers;
     let announced = peers.all().into_iter().filter_map(|peer| peer.feature_level());

@@ -83,8 +83,8 @@ fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
     read
 }
 
-/// Applies untrusted operations to a pool with three regions and the example policies. The ledger must
-/// balance whatever a malicious or broken peer proposes.
+/// Applies untrusted operations to a pool with three regions and the example policies. The pool must pass its
+/// consistency check whatever a malicious or broken peer proposes.
 fn apply(batches: Vec<Vec<Op>>) {
     static FOUNDED: LazyLock<Pool> = LazyLock::new(|| {
         let text = include_str!("../../../config/policies.yaml");

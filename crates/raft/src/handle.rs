@@ -1,4 +1,8 @@
 //! [`Raft`], the entry point for the rest of the daemon.
+//!
+//! The *pool* is the state machine that Raft replicates: the policies, and every region's leases. A *stamp*
+//! is the term and the *Raft time* (a monotonic clock that continues across leaders) that the leader writes
+//! into each log entry.
 
 use super::changes::ChangeFeed;
 use super::config::{LogLimits, RaftConfig};
@@ -81,7 +85,7 @@ impl Raft {
         self.node.local.pool()
     }
 
-    /// The local pool, which does not keep this node alive.
+    /// The state machine that holds this region's copy of the pool. Holding it does not keep this node alive.
     #[must_use]
     pub fn local_pool(&self) -> Arc<LocalPool> {
         Arc::clone(&self.node.local)
@@ -93,7 +97,8 @@ impl Raft {
         self.node.local.changes()
     }
 
-    /// The newest stamp on the local pool, and when it was applied.
+    /// The term and Raft time of the newest entry applied to this region's copy of the pool, and when it was
+    /// applied.
     #[must_use]
     pub fn applied_at(&self) -> AppliedAt {
         self.node.local.applied_at()
@@ -156,7 +161,8 @@ impl Raft {
         self.node.client.disk.commit_at_open()
     }
 
-    /// Subscribes to a commit index that the data directory will hold after any crash. It starts at 0.
+    /// Subscribes to the highest commit index that is synced to disk, and so survives any crash. It starts at
+    /// 0.
     #[must_use]
     pub fn synced_commits(&self) -> tokio::sync::watch::Receiver<u64> {
         self.node.client.disk.synced_commits()
@@ -241,7 +247,8 @@ impl Raft {
         self.node.reload_tls()
     }
 
-    /// Takes a snapshot if the next start would otherwise replay for long. Gives up after `within`.
+    /// Takes a snapshot if the next start would otherwise spend long replaying the log. Gives up after
+    /// `within`.
     pub async fn prepare_restart(&self, within: std::time::Duration) {
         if self.node.local.replay.benefit() > SnapshotBenefit::Little {
             maintenance::take_snapshot(&self.node, within).await;

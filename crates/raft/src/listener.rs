@@ -34,13 +34,14 @@ struct OpenConnection {
 }
 
 impl OpenConnection {
+    /// Whether the connection has made no request yet.
     fn is_silent(&self) -> bool {
         !self.has_called.load(Ordering::Relaxed)
     }
 }
 
-/// Accepts connections until the node stops. At the limit, the oldest silent one makes room, so that port
-/// scans and health checks cannot keep peers out.
+/// Accepts connections until the node stops. At the connection limit, it closes the oldest one that has made
+/// no request, so that port scans and health checks cannot keep peers out.
 pub(super) async fn serve(node: Arc<RaftNode>, listener: TcpListener) {
     let mut stopping = node.stopping();
     let mut tasks = JoinSet::new();

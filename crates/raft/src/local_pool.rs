@@ -1,4 +1,9 @@
-//! The local copy of the pool. It applies entries, notifies readers and, on the leader, issues stamps.
+//! This node's copy of the pool. It applies log entries, notifies readers and, on the leader, issues stamps.
+//!
+//! The *pool* is the state machine that Raft replicates: the policies, and every region's leases. A *stamp*
+//! is the term and the *Raft time* (a monotonic clock that continues across leaders) that the leader writes
+//! into each log entry. A *leadership* is one leader's time in office, and the pool uses its number as the
+//! term.
 
 use super::changes::{ChangeFeed, Feeds};
 use super::replay::Replay;
@@ -14,6 +19,7 @@ use tokio::sync::watch;
 /// A copy of the pool. openraft or the simulation decides the order of its entries.
 #[derive(Debug)]
 pub struct LocalPool {
+    /// Measures how long a restart would take to replay the log.
     pub(super) replay: Replay,
     /// Set once the entry that adds this node to the Raft group is applied.
     pub(super) has_entered_group: AtomicBool,
@@ -21,7 +27,7 @@ pub struct LocalPool {
     /// A copy of the pool's feature level, readable without the lock.
     feature_level: AtomicU32,
     feeds: Feeds,
-    /// The Raft clock of this node's latest leadership.
+    /// The clock that issues stamps, from the last time that this node became leader.
     clock: watch::Sender<Option<RaftClock>>,
     applied_at: Mutex<AppliedAt>,
 }
@@ -59,14 +65,15 @@ impl LocalPool {
         self.feeds.subscribe()
     }
 
-    /// The newest stamp, and when it was applied. It matches the pool while the caller holds the read lock.
+    /// The stamp of the newest applied log entry, and when it was applied. It matches the pool while the
+    /// caller holds the read lock.
     #[must_use]
     pub fn applied_at(&self) -> AppliedAt {
         *self.applied_at_mut()
     }
 
-    /// Lets `read` see the pool, the estimated Raft time and the id of `region`, unless an entry is being
-    /// applied.
+    /// Calls `read` with the pool, the estimated Raft time and the id of `region`. Never waits: does nothing
+    /// while a log entry is being applied.
     pub fn peek(&self, region: &str, read: &mut PoolReader<'_>) {
         let Some(pool) = self.pool.try_read() else { return };
         if let Some(me) = pool.region(region) {
@@ -108,14 +115,16 @@ impl LocalPool {
         }
     }
 
-    /// Whether this node's Raft clock has started, and no entry with its stamp is applied yet.
+    /// Whether this node has just become leader: its Raft clock has started, but no entry that it has stamped
+    /// is applied yet.
     #[must_use]
     pub fn is_clock_new(&self) -> bool {
         let applied = self.applied_at().stamp.term;
         self.clock.borrow().is_some_and(|clock| clock.term() > applied)
     }
 
-    /// Stamps an entry that is being closed. Returns `None` unless the running clock belongs to `term`.
+    /// The stamp for a log entry that takes no further operations. Returns `None` unless the running clock
+    /// belongs to `term`.
     #[must_use]
     pub fn stamp(&self, term: u64) -> Option<Stamp> {
         let mut stamp = None;
@@ -141,7 +150,7 @@ impl LocalPool {
     }
 }
 
-/// The newest stamp applied on this member.
+/// The stamp of the newest log entry that this node has applied, and the local time at which it did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppliedAt {
     pub stamp: Stamp,
@@ -155,8 +164,8 @@ impl AppliedAt {
     /// The pool's age is unknown, so it counts as zero: Raft time may be underestimated but never
     /// overestimated.
     ///
-    /// The leader that stamped it is also unknown, because a refused entry advances the pool's term but not
-    /// its time. The stamp therefore gets term 0, which no leadership has.
+    /// The leader that stamped the pool's time is also unknown, because a refused entry advances the pool's
+    /// term but not its time. The stamp therefore gets term 0, which no leader has.
     fn restored(pool: &Pool) -> Self {
         Self { stamp: Stamp { term: 0, raft_time: pool.raft_time() }, at: clock::now() }
     }

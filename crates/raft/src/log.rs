@@ -47,8 +47,8 @@ impl LogStore {
         Ok(Self { wal: Wal::open(dir, disk)? })
     }
 
-    /// Ends the file that is being written, since a purge deletes only whole files. Returns an index that no
-    /// entry in the ended files is beyond.
+    /// Closes the log file that is being written and starts a new one, since a purge deletes only whole
+    /// files. Returns an upper bound on the entry indexes in the closed files.
     pub(super) async fn end_file(&self) -> io::Result<u64> {
         let file = self.wal.open_file()?;
         while self.wal.open_file()? == file {
@@ -118,8 +118,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let Some(committed) = committed else { return Ok(()) };
-        // Sync this too: after a power cut, the node must not revert to policies older than those it
-        // acknowledged, or to former terms of a customer.
+        // Sync the commit index too. After a power cut, the node must not revert to policies older than those
+        // it acknowledged, or to a customer's former plan and limits.
         self.wal.write(LogWrite::Commit(committed), || ()).await
     }
 
@@ -139,8 +139,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let next = last_log_id.map_or(0, |id| id.index.saturating_add(1));
-        // Sync first: a repair could not tell entries that were truncated from those that never reached the
-        // disk.
+        // Sync earlier writes first. Otherwise, reopening the log after a disk failure could not tell
+        // truncated entries from those that never reached the disk.
         self.wal.write_synced(LogWrite::Barrier).await?;
         self.wal.write_synced(LogWrite::Truncate(next)).await
     }
@@ -150,6 +150,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
+/// Converts a range of log indexes to its inclusive start and exclusive end.
 pub(super) fn half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(&from) => from,

@@ -1,4 +1,9 @@
-//! A node's periodic tasks: snapshots, idle entries and pings.
+//! A node's periodic tasks: it takes snapshots, writes empty entries while the log is idle, and pings its
+//! peers.
+//!
+//! A *watermark* is the commit index that a node has synced to disk. Peers remember it, to detect a data
+//! directory that is an old copy. *Raft time* is the clock by which leases expire, and it advances only with
+//! log entries.
 
 use super::network::client::PeerLane;
 use super::network::peers::Peer;
@@ -17,18 +22,21 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// A node asks each peer for the membership once in this many pings. Until it has a log, it asks with every
-/// ping.
+/// A node asks each peer for the membership once in this many pings. A node that has no log yet asks with
+/// every ping.
 const MEMBERSHIP_REFRESH_PINGS: u64 = 5;
 
 /// How often the peers' watermarks are saved. A crash loses the updates since the last save.
 const SAVE_WATERMARKS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The log is busy if applying it takes [`BUSY_TIME`] of this interval.
+/// The interval over which the log's load is measured. The log is busy if applying entries takes
+/// [`BUSY_TIME`] of it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_TIME: Duration = Duration::from_millis(50);
+/// How long to wait for a triggered snapshot to finish.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(120);
-/// While the log is busy, the next snapshot waits for twice the time of the last one, up to this.
+/// The longest pause between snapshots while the log is busy. The pause is twice as long as the last snapshot
+/// took, up to this.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn save_watermarks(node: Arc<RaftNode>) {
@@ -68,7 +76,7 @@ pub(super) async fn take_snapshots(node: Arc<RaftNode>) {
 pub(super) async fn take_snapshot(node: &RaftNode, within: Duration) {
     let (raft, purge_up_to) = (&node.raft, node.local.replay.purge_up_to());
     let before = raft.metrics().borrow_watched().snapshot;
-    // These fail only if the node is stopping, or its disk is.
+    // These calls fail only if the node is stopping or its disk is failing.
     let _ = raft.trigger().snapshot().await;
     let taken = raft.wait(Some(within)).metrics(|now| now.snapshot != before, "a snapshot").await;
     if let Some(index) = purge_up_to.filter(|_| taken.is_ok()) {
@@ -89,7 +97,8 @@ pub(super) async fn advance_raft_time(node: Arc<RaftNode>) {
     }
 }
 
-/// Notes when a quorum last acknowledged this leader, which openraft forgets at a handover.
+/// Keeps recording when a quorum last acknowledged this leader, because openraft forgets that when leadership
+/// is transferred.
 pub(super) async fn note_quorum_contact(node: Arc<RaftNode>) {
     loop {
         tokio::time::sleep(node.client.timing.heartbeat_interval() / 2).await;

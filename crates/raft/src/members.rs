@@ -38,7 +38,7 @@ type Metrics = RaftMetrics<TypeConfig>;
 /// openraft's result for a membership change.
 type ChangeResult<T> = Result<T, OpenRaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
 
-/// How long a leader pings a successor whose heartbeats it has missed.
+/// How long a leader pings the node that should succeed it, if that node has not answered recent heartbeats.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 const SUCCESSOR_PING_GAP: Duration = Duration::from_millis(100);
 
@@ -150,8 +150,8 @@ async fn admit_learner(
     run_detached(node, async move { raft.add_learner(node_id, PeerNode { region, url }, false).await }).await
 }
 
-/// Replaces the loopback URL with which a region that began alone is in the log by its configured URL, before
-/// a second member joins.
+/// Replaces this node's URL in the Raft membership with its configured one, before a second member joins. A
+/// region that began alone has a loopback URL there.
 async fn publish_own_url(node: &RaftNode, metrics: &Metrics) -> MemberReply {
     let [(_, logged)] = metrics.membership_config.nodes().collect::<Vec<_>>()[..] else { return Ok(()) };
     let configured = node.voters.values().find(|voter| voter.region == logged.region);
@@ -320,8 +320,8 @@ fn is_reachable(node: &RaftNode, metrics: &Metrics, node_id: u64) -> bool {
     }
 }
 
-/// Whether a member answers a ping, however late. A leader that stalls, or has just stalled, has missed the
-/// answers to its heartbeats, which must not keep it from handing over.
+/// Whether a member answers a ping within `SUCCESSOR_TIMEOUT`. A leader that is stalling misses the answers
+/// to its heartbeats, and must still be able to transfer leadership.
 async fn answers_ping(node: &RaftNode, region: &str) -> bool {
     let Some(peer) = node.client.peers.get(region) else { return false };
     let is_answered = async {
@@ -387,8 +387,8 @@ fn await_and_log<T, C: Future<Output = ChangeResult<T>>>(
     }
 }
 
-/// Finishes changes that were interrupted by a change of leader or a restart. A region that was elected
-/// during its own demotion hands over, since openraft would let it lead on without a vote.
+/// Finishes membership changes that a change of leader or a restart has interrupted. A node that was elected
+/// during its own demotion transfers leadership, since openraft would let it lead on without a vote.
 pub(super) async fn finish_changes(node: Arc<RaftNode>) {
     let mut metrics = node.raft.server_metrics();
     loop {
@@ -407,7 +407,8 @@ pub(super) async fn finish_changes(node: Arc<RaftNode>) {
     }
 }
 
-/// Hands over or leaves joint consensus, if the first step is committed and no other task drives the change.
+/// Leaves joint consensus, or transfers leadership if this node is losing its vote. Does nothing until the
+/// change's first entry is committed, or while another task drives the change.
 async fn finish_change(node: &RaftNode) {
     let metrics = node.raft.metrics().borrow_watched().clone();
     let first_step = *metrics.membership_config.log_id();

@@ -1,4 +1,8 @@
 //! A running node: openraft, the pool, the peer client and the limits on incoming calls.
+//!
+//! The *pool* is the state machine that Raft replicates: the policies, and every region's leases. A
+//! *suspended* node takes no part in Raft, because its log is unwritable or its data directory is an old
+//! copy.
 
 use super::acknowledged::AcknowledgedVersion;
 use super::batcher::ProposalQueue;
@@ -49,8 +53,10 @@ pub(super) struct RaftNode {
     pub leader_contact: LeaderContact,
     /// A digest of the initial voters and witnesses.
     pub voters_digest: u32,
+    /// The initial voters from the configuration, by node id.
     pub voters: BTreeMap<u64, PeerNode>,
     pub witnesses: Vec<RegionName>,
+    /// The newest policy version that this region has acknowledged, as stored on disk.
     pub acknowledged: Arc<AcknowledgedVersion>,
     pub proposals: ProposalQueue,
     pub data_dir: PathBuf,

@@ -1,7 +1,7 @@
 //! Finds the node id of a region whose data directory is empty, and checks that it has not lost data.
 //!
-//! In a new cluster, the id is the region's position in the configuration. An existing cluster assigns the
-//! id, and an unknown region waits until an operator adds it.
+//! In a new cluster, the id is the region's position among the configured regions, sorted by name. An
+//! existing cluster assigns the id, and an unknown region waits until an operator adds it.
 
 use super::config::RaftConfig;
 use super::data_dir::{self, KnownPeers, NodeIdentity};
@@ -22,7 +22,8 @@ use tokio::sync::watch;
 /// The pause between lookups.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The command that adds a region in its role. To the cluster, a standby is a witness.
+/// The command line with which an operator adds this region, witness or standby. The cluster treats a standby
+/// daemon as a witness, a node that only votes.
 #[must_use]
 pub fn add_command(region: &str, url: &str, is_witness: bool) -> String {
     let flag = match is_witness {
@@ -63,7 +64,7 @@ pub(super) async fn find_in(
     let mut client = environment.client(connect()?);
     let files = config.tls.as_ref().map(|tls| tls.files());
     let mut watched = WatchedFiles::new(files.iter().flat_map(TlsFiles::paths));
-    // Only a standby can be missing from its own list of regions. It never founds a cluster.
+    // Only a standby daemon can be missing from its own list of regions. It never founds a cluster.
     let is_standby = config.regions.iter().all(|(name, _)| *name != config.region);
     let mut founded = is_standby || !config.may_found;
     loop {

@@ -1,4 +1,5 @@
-//! Hooks through which the simulation checks a node's stamps and pool.
+//! Hooks through which the simulation checks a node's copy of the pool, and the *stamps* (term and time) that
+//! it gives log entries as leader.
 
 use super::local_pool::LocalPool;
 use super::types::{LogEntry, LogId};

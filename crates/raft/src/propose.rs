@@ -1,4 +1,6 @@
 //! Routes a proposal to the leader, and holds back operations that some member does not support.
+//!
+//! The *feature level* numbers the set of log operations that all Raft nodes support.
 
 use super::batcher::check_size;
 use super::error::ProposeError;
@@ -87,7 +89,7 @@ pub(super) async fn propose_once(
     }
 }
 
-/// Completes once another node has led for so long that a reply from `leader` would have arrived.
+/// Completes once another node has replaced `leader`, and a reply from `leader` has had time to arrive.
 async fn until_deposed(node: &RaftNode, leader: u64) {
     let mut metrics = node.raft.server_metrics();
     while metrics.borrow_watched().current_leader.is_none_or(|now| now == leader) {
@@ -99,8 +101,9 @@ async fn until_deposed(node: &RaftNode, leader: u64) {
     tokio::time::sleep(node.client.timing.call_timeout()).await;
 }
 
-/// Refuses `ops` above the log's feature level, unless they ask to raise it and every member has announced
-/// that level. The founding proposal is exempt, because the pool has no members yet.
+/// Refuses `ops` that need a higher feature level than the log has. They pass if they also raise the level,
+/// and every member has announced support for it. The founding proposal is exempt, because the pool has no
+/// members yet.
 fn check_feature_level(node: &RaftNode, ops: &[Op]) -> Result<(), ProposeError> {
     let level = required_feature_level(ops);
     if level <= node.local.feature_level() || node.local.pool().read().regions().is_empty() {

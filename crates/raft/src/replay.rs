@@ -1,7 +1,7 @@
-//! What a restart would have to replay, and when a snapshot is cheaper.
+//! Estimates how long a restart would take to replay the log, and decides when a snapshot is cheaper.
 //!
-//! One entry may renew a lease or import a thousand customers, so their number says little. The time that
-//! applying them took does.
+//! One log entry may renew a lease or import a thousand customers, so the number of entries says little. The
+//! time that applying them took is a better measure.
 
 use quorate_quota::amount::Micros;
 use std::collections::VecDeque;
@@ -13,20 +13,21 @@ const LOG_BYTES_MAX: usize = 64 << 20;
 /// The most bytes of entries that stay in the log once a snapshot covers them, since a start reads the whole
 /// log.
 const KEPT_BYTES_MAX: usize = 16 << 20;
-/// Kept entries are measured in runs of this size.
+/// The size of the *runs* (groups of consecutive entries) in which the log's bytes are tracked for purging.
 const RUN_BYTES: usize = 1 << 20;
-/// A shorter replay is never worth a snapshot.
+/// A replay that takes less than this is never worth a snapshot.
 const REPLAY_MIN: Micros = Micros::millis(250);
-/// The time to read one ledger, customer or row of usage from a snapshot.
+/// The estimated time to read one item from a snapshot: one bucket's leases, one customer or one usage row.
 const READ_TIME: Micros = Micros(1);
-/// While the log stays busy, a replay may take this many times as long as reading a snapshot.
+/// A snapshot is due even on a busy log once a replay would take this many times as long as reading a
+/// snapshot.
 const BUSY_FACTOR: i64 = 4;
 
 /// How much of a restart's replay a snapshot would save now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SnapshotBenefit {
     Little,
-    /// Enough for a snapshot once a burst of work is over, or the node stops.
+    /// The saving justifies a snapshot once a burst of work is over, or when the node stops.
     Some,
     Much,
 }
@@ -44,9 +45,9 @@ struct ReplayCost {
     /// The time spent applying the entries since the last snapshot.
     time: Micros,
     bytes: usize,
-    /// The pool's [size](quorate_pool::Pool::size).
+    /// The number of items that a snapshot would hold: the pool's [size](quorate_pool::Pool::size).
     items: usize,
-    /// The last index and the bytes of the newest runs of entries, oldest first.
+    /// The newest entries in groups of about `RUN_BYTES`, oldest first: each group's last index and its size.
     runs: VecDeque<(u64, usize)>,
     purge_up_to: Option<u64>,
 }
@@ -87,6 +88,7 @@ impl Replay {
         (log.time, log.bytes) = Default::default();
     }
 
+    /// The time spent applying the entries since the last snapshot.
     pub(super) fn time(&self) -> Micros {
         self.log().time
     }

@@ -1,4 +1,9 @@
-//! The interface through which the lease loop uses Raft.
+//! The interface through which the *lease loop*, a region's background task that takes and returns leases,
+//! uses Raft.
+//!
+//! The *pool* is the state machine that Raft replicates: the policies, and every region's leases. A *stamp*
+//! is the term and the *Raft time* (a monotonic clock that continues across leaders) that the leader writes
+//! into each log entry. The *feature level* numbers the set of log operations that all Raft nodes support.
 
 use super::changes::ChangeFeed;
 use super::error::ProposeError;
@@ -25,7 +30,7 @@ pub trait Log: Clone + Send + Sync + 'static {
     /// Subscribes to changes of the local pool.
     fn changes(&self) -> ChangeFeed;
 
-    /// The newest stamp on the local pool, and when it was applied.
+    /// The stamp of the newest entry applied to this region's copy of the pool, and when it was applied.
     fn applied_at(&self) -> AppliedAt;
 
     /// The newest policy version that this region has acknowledged. It survives restarts.
@@ -47,7 +52,7 @@ pub trait Log: Clone + Send + Sync + 'static {
     /// The newest term that this region knows. It grows as soon as the region hears of a change of leader.
     fn term(&self) -> u64;
 
-    /// Whether this region has won an election, and has yet to stamp an entry.
+    /// Whether this region has just become leader, and no entry that it has stamped is applied yet.
     fn is_clock_new(&self) -> bool;
 
     /// This region's node id, or `None` if it has yet to enter the Raft group, or if every peer that answers

@@ -1,4 +1,9 @@
 //! The handlers of peers' calls, and the checks that precede them.
+//!
+//! An *instance* is the random number that identifies one data directory. A *watermark* is the commit index
+//! that a node has synced to disk. Peers remember it, to detect a data directory that is an old copy. A
+//! *suspended* node takes no part in Raft, because its log is unwritable or its data directory is an old
+//! copy.
 
 use super::config::UPGRADE_ADVICE;
 use super::error::ProposeError;
@@ -115,8 +120,8 @@ fn rejection<B>(peers: &Peers, level: u32, request: &http::Request<B>) -> Option
     };
     let admitted = match certified() {
         Ok(()) => peers.admit(headers, allow_non_member).map_err(|refusal| (refusal, None)),
-        // Record nothing, or this caller's instance would lock the real region out. Header errors still
-        // come first, because a removed region must learn of its removal.
+        // Do not record this caller's identity, or the real region would be refused from then on. Header
+        // errors still come first, because a removed region must learn of its removal.
         Err(why) => match peers.check_headers(headers, allow_non_member) {
             Ok(_) => Err((PeerRefusal::Certificate, Some(why))),
             Err(refusal) => Err((refusal, None)),
@@ -230,8 +235,8 @@ async fn append(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, 
     let is_heartbeat = request.entries.is_empty();
     let reply: wire::HeartbeatReply =
         node.raft.append_entries(request).await.map_err(|_| RouteError::Stopped)?.into();
-    // A heartbeat names an entry that this node has acknowledged. This also works with a leader that is too
-    // old to send watermarks.
+    // A heartbeat names an entry that this node has acknowledged. So a conflict means that the data directory
+    // is an old copy. This check also works with a leader that is too old to send watermarks.
     if is_heartbeat && matches!(reply, wire::HeartbeatReply::Conflict) {
         node.client.watermarks.mark_old_copy();
         return Err(RouteError::Suspended);

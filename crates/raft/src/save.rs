@@ -11,8 +11,8 @@
 //!
 //! A restore creates a new cluster of the same name, with new node ids and data directories. Its log starts
 //! far beyond the end of the old one. The new cluster refuses any surviving old daemon and grants it no
-//! leases. Such a daemon would still spend its reserve, so the operator must ensure that none runs.
-//! [`Pool::restored`] handles stale backups.
+//! leases. Such a daemon would still admit requests from its reserve (its fixed part of each limit), so the
+//! operator must ensure that none runs. [`Pool::restored`] handles stale backups.
 
 use super::config::{RaftConfig, initial_voters};
 use super::data_dir::NodeIdentity;
@@ -68,12 +68,13 @@ pub struct SavedHeader {
     pub regions: Vec<String>,
     /// A fingerprint of how bucket ids are derived (see [`RaftConfig::redaction`]).
     pub redaction: Option<u64>,
-    /// The peer URL of each standby, by its name.
+    /// The peer URL of each standby (a spare daemon that can take over a region), by its name.
     pub standbys: BTreeMap<String, String>,
 }
 
 impl SavedHeader {
-    /// Whether this backup's cluster was restored from the `earlier` backup, or from a later one.
+    /// Whether this backup comes from a cluster that was restored from the `earlier` backup, or from one
+    /// saved after that.
     #[must_use]
     pub fn is_restored_since(&self, earlier: &Self) -> bool {
         self.applied >= earlier.applied.saturating_add(RESTORE_INDEX_GAP)
@@ -99,7 +100,8 @@ impl SavedHeader {
         }
     }
 
-    /// The standbys that a cluster of these `members` keeps, besides any among them.
+    /// The backup's standby daemons that stay in the restored cluster: those whose region serves among these
+    /// `members`, and that are not listed in `members` themselves.
     fn standbys_of(&self, members: &[RegionName], witnesses: &[RegionName]) -> Vec<PeerNode> {
         let is_in = |names: &[RegionName], name: &str| names.iter().any(|known| **known == *name);
         let kept = self.standbys.iter().filter(|(name, _)| {
@@ -170,6 +172,7 @@ impl SavedPool {
         Ok(Self { header, pool })
     }
 
+    /// Verifies a backup's checksum, and splits it into its header and the encoded snapshot.
     fn split(content: &[u8]) -> io::Result<(SavedHeader, &[u8])> {
         let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
         let (body, sum) = content.split_at(content.len().saturating_sub(CHECKSUM_BYTES));

@@ -1,4 +1,4 @@
-//! The lock around the local pool.
+//! The read-write lock around this node's copy of the pool, the state machine that Raft replicates.
 
 use quorate_pool::Pool;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError};

@@ -1,9 +1,11 @@
 //! Finds out whether the leader is the reason why the log is slow, and who should lead instead.
 //!
-//! A follower pings the leader and the other voters side by side. A voter that never stalls while the leader
-//! mostly does shows that neither this region nor the whole cluster is at fault. So where all are equally
-//! busy or far apart, the leader stays. A region never names itself: if only its link to the leader is bad,
-//! the two would take turns, while a third serves both.
+//! A follower pings the leader and the other voters side by side. If one voter never stalls while the leader
+//! mostly does, then neither this follower nor the whole cluster is at fault. So the leader stays if all are
+//! equally busy or far apart.
+//!
+//! A follower never proposes itself as the successor. If only its link to the leader is bad, the two would
+//! keep replacing each other, whereas a third node serves both.
 
 use super::error::MemberError;
 use super::members::change_members;
@@ -15,11 +17,13 @@ use quorate_quota::policy::RegionName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long the voters are compared.
+/// How long a follower pings the voters to compare them.
 const COMPARE_FOR: Duration = Duration::from_secs(3);
-/// Each voter waits this much longer than the one before it, so that they do not name two successors at once.
+/// Each follower starts its comparison this much later than the one with the next lower node id, so that they
+/// do not choose two successors at once.
 const STAGGER: Duration = Duration::from_secs(2);
 const PING_GAP: Duration = Duration::from_millis(50);
+/// How long the leader gets to confirm the transfer of leadership.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// How a voter has answered pings.
@@ -31,7 +35,8 @@ struct PingResults {
     slowest: Duration,
 }
 
-/// See [`Raft::replace_slow_leader`](super::Raft::replace_slow_leader).
+/// Transfers leadership away from a leader that stalls. See
+/// [`Raft::replace_slow_leader`](super::Raft::replace_slow_leader).
 pub(super) async fn replace(node: &RaftNode) -> Result<Option<(RegionName, RegionName)>, MemberError> {
     let me = node.client.peers.me.node_id;
     let Some((leader, name)) = node.leader().filter(|(leader, _)| *leader != me) else { return Ok(None) };

@@ -26,6 +26,7 @@ const SNAPSHOTS_KEPT: usize = 2;
 const MAGIC: &[u8; 6] = b"QRSNAP";
 const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 const CHECKSUM_BYTES: usize = 4;
+/// The file extension of snapshots that are not complete or not yet in place.
 const TEMPORARY: &str = "tmp";
 /// The size of the write buffer.
 const CHUNK_BYTES: usize = 16 * 1_024;
@@ -34,6 +35,7 @@ const CHUNK_BYTES: usize = 16 * 1_024;
 #[derive(Debug)]
 pub(super) struct SnapshotDir {
     dir: PathBuf,
+    /// Numbers the temporary files.
     serial: AtomicU64,
 }
 
@@ -42,7 +44,8 @@ pub(super) struct SnapshotDir {
 pub struct SnapshotFile {
     file: Arc<File>,
     bytes: u64,
-    /// Set until the snapshot is adopted. Dropping the last clone deletes the file.
+    /// The file's temporary path, until `SnapshotDir::adopt` gives it its final name. Dropping the last clone
+    /// before then deletes the file.
     temporary: Option<Arc<Temporary>>,
 }
 
@@ -51,7 +54,7 @@ struct Temporary(PathBuf);
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // The file is already gone if it was adopted.
+        // The file is already gone if it was renamed to its final name.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -173,7 +176,8 @@ impl SnapshotDir {
         self.adopt(&file, meta)
     }
 
-    /// Creates a temporary file for a snapshot. The file is deleted unless it is completed and adopted.
+    /// Creates a temporary file for a snapshot. The file is deleted unless it is completed and passed to
+    /// [`Self::adopt`].
     pub fn incoming(&self) -> io::Result<Incoming> {
         let serial = self.serial.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("incoming-{serial}.{TEMPORARY}"));
@@ -193,7 +197,7 @@ impl SnapshotDir {
                 }
                 quorate_os::durable::sync_folder_of(&target)?;
             }
-            // After a restart, the node adopts its own snapshot.
+            // After a restart, the snapshot is the node's own, and already has its final name.
             None if target.exists() => (),
             None => return self.adopt(&self.copy(file)?, meta),
         }

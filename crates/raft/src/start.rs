@@ -105,6 +105,7 @@ struct OpenedDataDir<L> {
     identity: NodeIdentity,
     known: KnownPeers,
     acknowledged: AcknowledgedVersion,
+    /// The directory had no identity yet, and got one just now.
     fresh: bool,
     log: L,
     machine: StateMachine,
@@ -123,7 +124,8 @@ fn open<E: Environment>(
     close_to_others(dir);
     let storage = |error: std::io::Error| RaftError::storage(dir, &error);
     let disk = Arc::new(Disk::retrying());
-    // These two come first: they tell whether the other files may be those of a newer release.
+    // Open the log and the snapshots first: they tell whether a newer release has written the directory,
+    // which could make the other files unreadable.
     let (log, purged) = environment.open_log(&dir.join("log"), &disk).map_err(storage)?;
     let snapshots = SnapshotDir::open(dir.join("snapshots")).map_err(storage)?;
     let machine =

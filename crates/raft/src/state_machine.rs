@@ -80,8 +80,8 @@ impl StateMachine {
     }
 }
 
-/// Loads the newest snapshot that connects to the log. An older one connects only if the node crashed before
-/// purging the log.
+/// Loads the newest snapshot that the log continues without a gap. An older snapshot qualifies only if the
+/// node crashed before purging the log.
 pub(super) fn load_newest_snapshot(
     snapshots: &SnapshotDir,
     purged: Option<LogId>,

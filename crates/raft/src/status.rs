@@ -42,8 +42,8 @@ pub struct RaftStatus {
     pub snapshot: Option<u64>,
     /// Leader only: time since a quorum acknowledged it.
     pub since_quorum_ack: Option<Duration>,
-    /// The leader has sent nothing for a whole leader lease. On the leader: no quorum has acknowledged it for
-    /// that long.
+    /// The leader has sent nothing for the longest election timeout (Raft's leader lease). On the leader
+    /// itself: no quorum has acknowledged it for that long.
     pub leader_silent: bool,
     /// The other regions, sorted by name.
     pub peers: Vec<PeerStatus>,
@@ -130,7 +130,8 @@ pub(super) fn collect(node: &RaftNode) -> RaftStatus {
     };
     let fatal_error = node.fatal_error();
     let since_quorum_ack = metrics.last_quorum_acked.map(|acked| acked.elapsed());
-    // Either role's contact counts, or a handover would look like silence to the old leader and the new one.
+    // Count the latest contact as a follower or as the leader. Otherwise a transfer of leadership would look
+    // like silence to both the old leader and the new one.
     let as_leader = since_quorum_ack.filter(|_| metrics.state == ServerState::Leader);
     let since_contact = node.leader_contact.elapsed().min(as_leader.unwrap_or(Duration::MAX));
     RaftStatus {

@@ -12,8 +12,8 @@ pub(super) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(on_current_host(task));
 }
 
-/// Prepares a task for a `JoinSet`, by binding it to the caller's simulated host, if any. It is boxed, so
-/// that tokio's code for a task is compiled once for all.
+/// Prepares a task for a `JoinSet`, by binding it to the caller's simulated host, if any. The task is boxed,
+/// so that tokio's generic task code is compiled only once.
 pub(super) fn on_current_host(
     task: impl Future<Output = ()> + Send + 'static,
 ) -> futures::future::BoxFuture<'static, ()> {
@@ -50,7 +50,8 @@ pub(super) async fn in_background<T: Send + 'static>(
     result.await.map_err(io::Error::other)
 }
 
-/// Waits for the simulated disk, after which the work runs inline. Returns `false` outside the simulation.
+/// In the simulation, waits for one disk sync and returns `true`: the caller then runs its work inline.
+/// Returns `false` outside the simulation.
 async fn has_waited_for_simulated_disk() -> bool {
     if is_simulated_outside_raft() {
         return true;

@@ -22,10 +22,12 @@ use super::config::LogLimits;
 use openraft::{Config, SnapshotPolicy};
 use std::time::Duration;
 
-/// With a smaller R, scheduling delays on a busy machine would look like a dead leader.
+/// The lower bound on R, the longest round trip. With less, scheduling delays on a busy machine would look
+/// like a dead leader.
 const RTT_MIN: Duration = Duration::from_millis(80);
-/// With a larger R, elections would take unacceptably long.
+/// The upper bound on R, the longest round trip. With more, elections would take unacceptably long.
 const RTT_MAX: Duration = Duration::from_secs(2);
+/// A ping that is faster than this never counts as a stall.
 const STALL_MIN: Duration = Duration::from_millis(300);
 
 /// Timeouts that follow from the longest round trip.
@@ -95,7 +97,8 @@ impl Timing {
         Duration::from_secs(120)
     }
 
-    /// After this long without an entry, the leader writes an empty one to advance Raft time.
+    /// After this long without an entry, the leader writes an empty one, because the clock by which leases
+    /// expire (Raft time) advances only with entries.
     pub fn idle_entry_after(&self) -> Duration {
         Duration::from_secs(10)
     }

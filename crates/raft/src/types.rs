@@ -39,8 +39,8 @@ pub(super) type AppendReply = openraft::raft::StreamAppendResult<TypeConfig>;
 
 /// A number that grows with every leader, even when openraft elects two in one term.
 ///
-/// The pool uses it as the *term* of entries and stamps, because the lease protocol requires one leader per
-/// term.
+/// The pool uses it as the *term* of log entries and their timestamps, because the lease protocol requires
+/// one leader per term.
 pub(super) fn leadership(leader: &LeaderId) -> u64 {
     leader.term.saturating_mul(NODE_IDS).saturating_add(leader.node_id)
 }

@@ -1,7 +1,7 @@
-//! The leader completes or undoes a change of members whose operator has gone.
+//! The leader completes or undoes a membership change whose `quorate region` command was interrupted.
 //!
-//! Adding or removing a region changes first the pool and then the Raft group. The two can be left in
-//! disagreement:
+//! Adding or removing a region first changes the member list in the replicated state (the pool), and then the
+//! Raft group. The two can be left in disagreement:
 //!
 //! - The pool has removed a region that is still in the group. The leader removes it there too.
 //! - The pool has added a region that never entered the group. Its URL is lost, so the leader undoes the
@@ -19,9 +19,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Leaves a removed region time to apply its removal before it stops receiving entries.
+/// How long the leader waits before it finishes a removal, so that the region can apply its own removal
+/// before it stops receiving entries.
 const FINISH_REMOVAL_AFTER: Duration = Duration::from_secs(3);
-/// Leaves `quorate region add` time to repeat a step that timed out.
+/// How long the leader waits before it undoes an addition, so that `quorate region add` can repeat a step
+/// that timed out.
 const UNDO_ADDITION_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) async fn resolve_changes(node: Arc<RaftNode>) {
@@ -61,7 +63,8 @@ fn half_changed(node: &RaftNode) -> Vec<Member> {
 }
 
 async fn undo_addition(node: &RaftNode, member: &Member) {
-    // With the permit, no entry that adds the node can come between the check and the proposal.
+    // Holding the permit blocks other membership changes, so the node cannot be added to the group between
+    // the check and the proposal.
     let Ok(_permit) = node.change_permits.try_acquire() else { return };
     if !half_changed(node).contains(member) {
         return;

@@ -16,15 +16,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const FILE: &str = "watermarks.json";
-/// The most watermarks that are kept. The lowest belong to former members, and go first.
+/// The most data directories whose watermarks are kept. The lowest watermarks belong to former members, and
+/// are dropped first.
 const INSTANCES_MAX: usize = 1_024;
 
 /// The watermarks that this node knows. The default value belongs to a node without a data directory.
 #[derive(Debug, Default)]
 pub(crate) struct Watermarks {
     dir: PathBuf,
+    /// The random number that identifies this node's data directory.
     instance: u64,
     disk: Arc<Disk>,
+    /// The highest watermark seen from each data directory, by the number that identifies it.
     by_instance: Mutex<BTreeMap<u64, u64>>,
     /// The file's content. The lock also excludes concurrent saves.
     saved: Mutex<BTreeMap<u64, u64>>,
@@ -44,7 +47,7 @@ impl Watermarks {
         self.is_old_copy.load(Ordering::SeqCst)
     }
 
-    /// The headers for a message to the data directory `to`.
+    /// The watermark headers for a message to the node whose data directory has the number `to`.
     pub fn headers(&self, to: Option<u64>) -> HeaderMap {
         let mut headers = HeaderMap::new();
         if self.disk.commit_synced() > 0 {
@@ -86,8 +89,8 @@ impl Watermarks {
         }
     }
 
-    /// Whether [`Self::save`] has anything to write. A directory without entries may be emptied, so it gets
-    /// no file.
+    /// Whether [`Self::save`] should be called: the disk works, and the log has committed entries. A
+    /// directory without entries may yet be emptied, so it gets no file.
     pub fn needs_saving(&self) -> bool {
         self.disk.commit_held() > 0 && self.disk.problem().is_none()
     }
@@ -107,7 +110,7 @@ impl Watermarks {
     }
 }
 
-/// The instance of the data directory that sent a message.
+/// The number that identifies the data directory of a message's sender.
 pub(super) fn sender(headers: &HeaderMap) -> Option<u64> {
     number(headers, header::INSTANCE)
 }

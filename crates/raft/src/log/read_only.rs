@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 
-/// Everything in a log except its entries.
+/// A log's vote, and the ids of its last purged, committed and appended entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LogPositions {
     pub vote: Option<Vote>,

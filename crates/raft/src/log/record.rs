@@ -9,11 +9,13 @@ use std::io::{self, Read};
 
 /// The largest valid record. A greater length indicates corruption.
 const RECORD_BYTES_MAX: u32 = 16 * 1_024 * 1_024;
-/// The first byte of every record's content.
+/// The format version, which is the first byte of every encoded `WalRecord`.
 const FORMAT: u8 = 1;
-/// `raft-log` begins an entry's record with this, and follows it with the id, the payload and a checksum.
+/// The bytes with which `raft-log` begins the record of an appended entry. The id, the payload and a checksum
+/// follow.
 const APPEND: [u8; 4] = [0, 0, 0, 1];
 
+/// The approximate encoded size of a log entry's payload.
 pub(crate) fn payload_bytes(payload: &Payload) -> usize {
     match payload {
         EntryPayload::Blank => 1,
@@ -102,7 +104,7 @@ impl<T: DeserializeOwned> codeq::Decode for WalRecord<T> {
     }
 }
 
-/// Reads what follows the format byte.
+/// Reads a record's length and content, which follow its format byte.
 fn read_content(mut reader: impl Read) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     reader.read_exact(&mut length)?;

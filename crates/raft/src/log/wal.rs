@@ -23,7 +23,7 @@ use tokio::time::Instant;
 /// The size of one log file. Purging deletes whole files.
 const CHUNK_BYTES: usize = 16 * 1_024 * 1_024;
 const CHUNK_RECORDS: usize = 64 * 1_024;
-/// The number of records in one [`LogWrite::Pad`], which delays other writes.
+/// The number of filler records that one [`LogWrite::Pad`] writes. Other writes wait meanwhile.
 const PAD_RECORDS: usize = 2_048;
 /// The size of the entry cache, which serves followers that are up to date.
 const CACHE_BYTES: usize = 32 * 1_024 * 1_024;
@@ -35,7 +35,7 @@ const FLUSH_QUEUE_BYTES: usize = 32 * 1_024 * 1_024;
 /// The disk must accept a test write of this size before the log is reopened, so that a nearly full one does
 /// not flap.
 const PROBE_BYTES: usize = 1_024 * 1_024;
-/// A write that is not synced after this long suspends the node.
+/// If a write is not synced after this long, the node stops taking part in Raft until it is.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// The most unsynced writes: half of `raft-log`'s queue. A full queue would block a thread of the runtime,
 /// and with it the admin listener.
@@ -53,7 +53,8 @@ pub(super) enum LogWrite {
     Purge(LogId),
     /// Changes nothing, and completes after all earlier writes.
     Barrier,
-    /// Changes nothing, and fills a part of the open file. `raft-log` has no other way to end one.
+    /// Writes filler records that change nothing. `raft-log` starts a new file only when the open one is
+    /// full, so this is the way to force one.
     Pad,
 }
 
@@ -78,7 +79,7 @@ impl LogWrite {
         }
     }
 
-    /// Applies the part of this write that did not reach the disk.
+    /// Applies this write again after the log was reopened, skipping what had already reached the disk.
     fn repeat(mut self, log: &mut RaftLog<WalTypes>) -> io::Result<()> {
         let held = positions(log);
         match &mut self {
@@ -105,6 +106,7 @@ impl UnsyncedWrite {
     }
 }
 
+/// The state of the log's files: open, readable only, or closed for a repair.
 enum Backend {
     Open(Box<RaftLog<WalTypes>>),
     ReadOnly(ReadOnlyLog),
@@ -162,7 +164,7 @@ impl Wal {
         lock(&self.backend).positions()
     }
 
-    /// A number that names the file which is being written.
+    /// A number that identifies the log file which is being written.
     pub fn open_file(&self) -> io::Result<u64> {
         match &*lock(&self.backend) {
             Backend::Open(log) => Ok(log.stat().open_chunk.global_start),
@@ -241,6 +243,7 @@ impl Wal {
         unsynced.len() >= UNSYNCED_MAX || unsynced.iter().map(bytes).sum::<usize>() >= FLUSH_QUEUE_BYTES / 2
     }
 
+    /// A callback for the next sync. It completes the oldest unsynced write, or records the disk's error.
     fn complete_oldest(&self) -> SyncCallback {
         let (unsynced, disk) = (Arc::clone(&self.unsynced), Arc::clone(&self.disk));
         SyncCallback::new(move |result| match result {
@@ -309,6 +312,7 @@ fn fail(disk: &Disk, error: &io::Error) {
     }
 }
 
+/// Tests whether the disk works, by writing and syncing `PROBE_BYTES` to a temporary file.
 fn probe(path: &Path) -> io::Result<()> {
     let mut file = File::create(path)?;
     fs::remove_file(path)?;

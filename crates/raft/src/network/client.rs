@@ -1,5 +1,8 @@
 //! The HTTP client for calls to peers. It identifies this node in every request and verifies every reply's
 //! sender.
+//!
+//! A *suspended* node takes no part in Raft, because its log is unwritable or its data directory is an old
+//! copy. An *instance* is the random number that identifies one data directory.
 
 use super::certificate::PeerCertificate;
 use super::peers::{Peer, Peers};
@@ -39,6 +42,8 @@ pub(crate) struct Client {
     /// Closed once this node stops.
     pub gate: ShutdownGate,
     pub disk: Arc<Disk>,
+    /// The commit index that each node has synced to disk, by which an old copy of a data directory is
+    /// detected.
     pub watermarks: Arc<Watermarks>,
     lanes: Arc<ArcSwap<Lanes>>,
     /// Replaces the HTTP connections, if set.
@@ -56,7 +61,8 @@ pub(crate) trait Transport: std::fmt::Debug + Send + Sync {
     ) -> BoxFuture<'a, Result<reqwest::Response, PeerCallError>>;
 }
 
-/// Each kind of traffic has its own connection to a peer, so that a heartbeat never queues behind a snapshot.
+/// One HTTP client for each kind of traffic. Each has its own connection to a peer, so that a heartbeat never
+/// queues behind a snapshot.
 #[derive(Debug)]
 struct Lanes {
     control: reqwest::Client,
@@ -150,7 +156,8 @@ impl Client {
         Ok(Self { peers, timing, gate, disk, watermarks, lanes, transport: None })
     }
 
-    /// Whether this node must stay out of Raft, because its log is unwritable or an old copy.
+    /// Whether this node must stay out of Raft, because its log is unwritable or its data directory is an old
+    /// copy.
     pub fn is_suspended(&self) -> bool {
         self.disk.is_log_unusable() || self.watermarks.is_old_copy()
     }
@@ -191,7 +198,8 @@ impl Client {
         let reply = sent.map_err(|error| {
             if polled.load(Ordering::Acquire) { error } else { PeerCallError::NotSent(error.to_string()) }
         })?;
-        // Even a peer that is too old may say that the cluster exists, or this node would found a second one.
+        // Accept a membership reply even from a peer whose release is too old. Otherwise this node would not
+        // learn that the cluster exists, and would found a second one.
         let reply = if path == path::WHO {
             self.verify_sender(peer, reply)
         } else {
@@ -205,7 +213,7 @@ impl Client {
         self.hello_within(peer, voters_digest, self.timing.call_timeout()).await
     }
 
-    /// [`Self::hello`] with another timeout.
+    /// Pings a peer like [`Self::hello`], but with the given timeout.
     pub async fn hello_within(
         &self,
         peer: &Peer,
@@ -297,7 +305,7 @@ impl Client {
         })
     }
 
-    /// Verifies the sender, its release and the status of a response.
+    /// Verifies a response: who sent it, that the sender's release is recent enough, and its HTTP status.
     pub fn verify_response(
         &self,
         peer: &Peer,

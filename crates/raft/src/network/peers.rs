@@ -1,4 +1,6 @@
 //! The other regions: their addresses, their health, and the checks of their identity.
+//!
+//! An *instance* is the random number that identifies one data directory.
 
 mod peer;
 
@@ -14,16 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-/// Ends a URL in the log that takes precedence over the configuration. Every version ignores trailing
-/// slashes, so the mark needs no new format.
+/// A suffix that marks a peer URL in the Raft membership as overriding the configured URL. Every release
+/// ignores trailing slashes, so the mark needs no new format.
 const OVERRIDE_MARK: &str = "//";
 
-/// `url` in the form in which the log overrides the regions' configurations.
+/// `url` with the mark that makes it override the URL in each region's configuration, once it is in the Raft
+/// membership.
 pub(crate) fn overriding_url(url: &str) -> String {
     format!("{url}{OVERRIDE_MARK}")
 }
 
-/// Whether a URL in the log is an [`overriding_url`].
+/// Whether a URL from the Raft membership has the mark of [`overriding_url`].
 pub(crate) fn is_overriding(url: &str) -> bool {
     url.ends_with(OVERRIDE_MARK)
 }
@@ -49,6 +52,7 @@ pub(crate) struct Peers {
     non_member_calls: CallLimit,
 }
 
+/// The current peers, and their Raft node ids.
 #[derive(Debug, Default)]
 struct Directory {
     peers: BTreeMap<RegionName, Arc<Peer>>,
@@ -160,7 +164,8 @@ impl Peers {
         self.directory().peers.values().cloned().collect()
     }
 
-    /// The recorded instance of `region`, unless it belongs to another node id than the current one.
+    /// The recorded instance (data directory number) of `region`, unless it was recorded for another node id
+    /// than the region's current one.
     pub fn instance(&self, region: &str) -> Option<u64> {
         let (node, instance) = self.known.get(region)?;
         let same = node.zip(self.directory().node(region)).is_none_or(|(recorded, now)| recorded == now);
@@ -175,7 +180,8 @@ impl Peers {
         if self.verify_or_record(&region, node, instance) { Ok(()) } else { Err(PeerRefusal::Instance) }
     }
 
-    /// The checks of [`Self::admit`] that record nothing. Returns the caller, unless non-members may call.
+    /// The checks of [`Self::admit`] that write nothing to disk. Returns the caller's stated identity, or
+    /// `None` if `allow_non_member` is set.
     pub fn check_headers(
         &self,
         headers: &HeaderMap,
@@ -193,8 +199,9 @@ impl Peers {
         }
         let caller = self.caller(headers);
         if matches!(caller, Err(PeerRefusal::Removed)) && !allow_non_member {
-            // Report removal ahead of other errors, because the region spends its reserve until it learns of
-            // it. If the cluster was restored meanwhile, the instance check below would hide the removal.
+            // Report removal ahead of other errors, because the removed region keeps admitting requests until
+            // it learns of it. If the cluster was restored meanwhile, the instance check below would hide the
+            // removal.
             return Err(PeerRefusal::Removed);
         }
         if get(header::TO_INSTANCE).is_some_and(|to| to.parse() != Ok(self.me.instance)) {
@@ -240,8 +247,8 @@ impl Peers {
         theirs == self.redaction.map(|digest| digest.to_string()).as_deref()
     }
 
-    /// Checks a peer against the membership and its recorded identity. Records a first contact or a new
-    /// incarnation.
+    /// Checks a peer against the membership and its recorded identity. Records the identity at first contact,
+    /// or when the region has rejoined under a new node id.
     pub fn verify_or_record(&self, region: &RegionName, node: Option<u64>, instance: u64) -> bool {
         let listed = self.directory().node(region);
         if node.zip(listed).is_some_and(|(node, listed)| node != listed) {
@@ -283,7 +290,8 @@ impl Peers {
         nodes.find(|(_, id)| **id == node).map(|(region, _)| region.clone())
     }
 
-    /// The peer for a member that has `url` in the log.
+    /// Builds the peer for a member that has `url` in the Raft membership, choosing between that URL and the
+    /// configured one.
     fn peer_for(&self, directory: &Directory, node: u64, region: &RegionName, url: &str) -> Peer {
         let rejoined = directory.first_node_ids.get(region).is_some_and(|first| node > *first);
         let configured = self.configured.get(region).filter(|_| !rejoined).map(String::as_str);

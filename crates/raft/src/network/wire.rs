@@ -1,4 +1,7 @@
 //! The wire format between regions: paths, headers, messages and size limits.
+//!
+//! An *instance* is the random number that identifies one data directory. The *feature level* numbers the set
+//! of log operations that all Raft nodes support.
 
 use crate::error::{MemberError, ProposeError};
 use crate::log;
@@ -47,7 +50,7 @@ pub(crate) mod header {
     pub const CLUSTER: &str = "x-quorate-cluster";
     /// The sender's region, in requests and responses.
     pub const REGION: &str = "x-quorate-region";
-    /// The instance of the sender's data directory, in requests and responses.
+    /// The number that identifies the sender's data directory, in requests and responses.
     pub const INSTANCE: &str = "x-quorate-instance";
     /// The sender's node id, in requests and responses.
     pub const NODE: &str = "x-quorate-node";
@@ -62,7 +65,8 @@ pub(crate) mod header {
     pub const LEVEL: &str = "x-quorate-level";
     /// The commit index that the sender has synced, in requests and responses.
     pub const WATERMARK: &str = "x-quorate-watermark";
-    /// The highest watermark that the sender has seen from the receiver's instance.
+    /// The highest synced commit index that the receiver's data directory has ever announced to the sender. A
+    /// receiver that holds less is an old copy.
     pub const TO_WATERMARK: &str = "x-quorate-to-watermark";
     /// The name of a [`super::PeerRefusal`], in responses.
     pub const REFUSED: &str = "x-quorate-refused";
@@ -77,11 +81,11 @@ pub(crate) enum PeerRefusal {
     Cluster,
     /// The call was meant for another region.
     Target,
-    /// The receiver's instance or node id is not the one that the caller expects.
+    /// The receiver has another data directory or node id than the caller expects.
     TargetInstance,
     /// The caller is not a region of the cluster.
     NotMember,
-    /// The caller's instance differs from the recorded one.
+    /// The caller has another data directory than the one recorded for its region.
     Instance,
     /// The caller has left the cluster, or its region has rejoined as another node.
     Removed,
@@ -147,7 +151,7 @@ impl PeerRefusal {
     }
 }
 
-/// Asks for a vote. openraft's own type differs between its versions.
+/// A Raft vote request. It has its own type because openraft's differs between versions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct VoteCall {
     pub vote: Vote,

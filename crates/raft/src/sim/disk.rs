@@ -87,8 +87,8 @@ impl SimDisk {
         *self.lock() = DiskState::default();
     }
 
-    /// Opens the log, and tells `watched` which commits are synced. The calling task must run on the disk's
-    /// host.
+    /// Opens the simulated log, and keeps `watched` informed of the commit index that is synced. The calling
+    /// task must run on the disk's simulated host.
     pub(super) fn open(&self, watched: Arc<Disk>) -> DiskLog {
         let (syncs, waiting) = mpsc::unbounded_channel();
         watched.set_commit_at_open(self.lock().written.commit_index());
@@ -120,7 +120,7 @@ impl DiskState {
     }
 }
 
-/// The number of writes that must be durable, and the party to notify.
+/// A request to sync the disk: how many writes must then be durable, and whom to notify.
 type SyncRequest = (u64, Waiter);
 
 enum Waiter {

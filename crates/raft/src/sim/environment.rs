@@ -58,8 +58,8 @@ impl Raft {
         started.await.unwrap_or_else(|_| Err(RaftError::Config("the machine crashed".into())))
     }
 
-    /// Lets a simulated node on `host` complete or undo the changes of members that an operator has left
-    /// half done, as a daemon does.
+    /// Lets a simulated node on `host` complete or undo the membership changes that an operator has left half
+    /// done, as a daemon does.
     pub fn resolve_changes_on(&self, host: &Arc<dyn SimHost>) {
         tokio::spawn(run_on(host, unfinished::resolve_changes(Arc::clone(&self.node))));
     }

@@ -22,8 +22,8 @@ pub trait SimHost: Send + Sync + 'static {
     /// Called when the leader on this host stamps an entry.
     fn stamped(&self, _stamp: Stamp) {}
 
-    /// Called after this host applies entry `index` of leadership `term`. `entry` is `None` for blank and
-    /// membership entries.
+    /// Called after this host applies the log entry `index`, which the leader of `term` wrote. `entry` is
+    /// `None` for blank and membership entries.
     fn applied(&self, _index: u64, _term: u64, _entry: Option<&Entry>, _pool: &Pool) {}
 
     /// Called after this host installs a snapshot that ends at entry `index`.
@@ -44,7 +44,8 @@ pub(crate) fn current_host() -> Option<Arc<dyn SimHost>> {
     host
 }
 
-/// Whether the running task is simulated but not one of Raft's own, as the lease loop is.
+/// Whether the running task is in a simulation but is not one of Raft's own, such as the task that takes
+/// leases.
 pub(crate) fn is_simulated_outside_raft() -> bool {
     quorate_clock::is_simulated() && CURRENT_HOST.with_borrow(Option::is_none)
 }

@@ -42,12 +42,13 @@ pub struct SimTransport {
 #[derive(Default)]
 struct TransportState {
     processes: BTreeMap<RegionName, Process>,
-    /// Maps (client, server, lane) to the server incarnation that accepted the connection.
+    /// The open connections. Maps (client, server, kind of traffic) to the number of the server process that
+    /// accepted the connection.
     connections: BTreeMap<(RegionName, RegionName, PeerLane), u64>,
     incarnations: u64,
 }
 
-/// One incarnation of a region's process.
+/// One run of a region's daemon, from its start to its exit.
 #[derive(Clone)]
 struct Process {
     incarnation: u64,
@@ -101,7 +102,7 @@ impl SimTransport {
         self.state().processes.get(region).cloned()
     }
 
-    /// The region's process, if this incarnation is still running.
+    /// The region's process, if the one with this `incarnation` number is still running.
     fn running(&self, region: &RegionName, incarnation: u64) -> Option<Process> {
         self.process(region).filter(|process| process.incarnation == incarnation)
     }

@@ -5,7 +5,7 @@ use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver,
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::task::{Poll, Waker};
 
-/// Selects this channel for openraft.
+/// Makes openraft use this module's watch channel instead of tokio's.
 #[derive(Debug)]
 pub struct FairWatch;
 

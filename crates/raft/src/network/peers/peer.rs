@@ -114,6 +114,7 @@ impl Peer {
         Some(self.feature_level.load(Ordering::Relaxed)).filter(|feature_level| *feature_level > 0)
     }
 
+    /// Whether the peer has announced a feature level that this release no longer works with.
     pub fn is_too_old(&self) -> bool {
         self.feature_level().is_some_and(|level| level < PEER_LEVEL_MIN)
     }
