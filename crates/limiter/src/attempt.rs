@@ -1,4 +1,11 @@
-//! The first attempt at an order, which decisions, settlements and the backlog share.
+//! The first attempt to charge an order to the store. Decisions, settlements and the replay of costs after an
+//! outage all use it.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. A line's *terms* say which tokens it may use, and
+//! whether it may pass without fitting. *Usage* is the count of tokens for billing, which the store keeps
+//! beside the bucket and reports to the Raft log. The *lease loop* is the background task that leases tokens
+//! from the pool.
 
 use super::charge::LineCharge;
 use super::fallback::{alone, debts, overshoot, unsent_permits};
@@ -14,8 +21,8 @@ use quorate_store::{ChargeOutcome, ReceiptStep, Store, StoreError, Take};
 use tokio::time::Instant;
 
 /// Makes the first attempt at an order: sets the terms that are known beforehand, charges the store, and
-/// reports the demand to the lease loop. A request that the overdraft admits by the caller's `deadline` is
-/// not reported as denied.
+/// reports the demand to the lease loop. A denied order may be tried again with the overdraft of
+/// `approximate` mode. If that admits it by the caller's `deadline`, it is not reported as denied.
 ///
 /// # Errors
 /// The store has failed.
@@ -39,7 +46,7 @@ pub async fn first<S: Store>(
         Box::pin(unsent_permits::send_for(core, store, buckets)).await?;
     }
     debts::prepare(core, order);
-    // A settlement has no excess, since it refunds only its own estimate.
+    // A settlement refunds at most its own estimate, so its refund cannot exceed the usage.
     if usage::find_lost_usage(core, store, &mut order.lines) && !order.is_settlement() {
         Box::pin(find_excess_refunds(core, store, &mut order.lines)).await?;
     }
@@ -53,8 +60,9 @@ pub async fn first<S: Store>(
     Ok(())
 }
 
-/// On a replica, refreshes the usage of each meter whose refund may take back usage that lost data had
-/// counted. Otherwise a replica never asks for a meter's usage.
+/// On a replica, fetches from the member the usage of each meter (a policy that only counts) that is being
+/// refunded after a data loss. The refund may take back usage from before the loss. In no other case does a
+/// replica ask for a meter's usage.
 async fn await_meters(core: &Core, store: &impl Store, lines: &[Line<'_>]) {
     for line in lines.iter().filter(|line| line.is_meter()) {
         if let Some(bucket) = usage::refunded_after_loss(core, store, line) {
@@ -63,9 +71,9 @@ async fn await_meters(core: &Core, store: &impl Store, lines: &[Line<'_>]) {
     }
 }
 
-/// Sets `excess_refund` to the part of each refund that exceeds the usage behind it, after a data loss.
-/// Otherwise the bucket would gain tokens that the reconciliation takes back seconds later, and the answer
-/// would call them refunded.
+/// After a data loss, sets each line's `excess_refund` to the amount by which its refund exceeds the bucket's
+/// usage. Otherwise the answer would call those tokens refunded, and the background reconciliation of buckets
+/// with usage would take them back seconds later.
 ///
 /// Concurrent refunds may all count on the same usage. The reconciliation corrects that as a drift.
 async fn find_excess_refunds(
@@ -75,7 +83,7 @@ async fn find_excess_refunds(
 ) -> Result<(), StoreError> {
     for at in 0..lines.len() {
         let line = &lines[at];
-        // Skip credit with an advance: it never gets back more than it has advanced.
+        // Skip credit that has paid in a quota's place: it never gets back more than it has paid.
         let may_exceed = line.is_pooled() && usage::bucket_matches_usage(line) && line.advance.is_none();
         if !may_exceed || usage::refunded_after_loss(core, store, line).is_none() {
             continue;
@@ -88,8 +96,8 @@ async fn find_excess_refunds(
         })?;
         let stored = read.outcomes.first().and_then(ChargeOutcome::as_bucket);
         let Some((stored, &used)) = stored.zip(read.used.first()) else { continue };
-        // Use the larger of the bucket's spending and its usage. The first may be larger, as after an outage
-        // under `local`.
+        // Take the larger of what the bucket has spent and its usage count. The bucket may have spent more,
+        // such as after an outage under `on_store_failure: local`.
         let spent = (stored.cap - line.shape().cap - stored.level).max(line.scale().tokens(used));
         let earlier = lines[..at].iter().filter(|other| other.bucket() == line.bucket());
         let room = spent + line.scale().tokens(line.lost_usage) + earlier.map(Line::cost_for_bucket).sum();
@@ -98,7 +106,7 @@ async fn find_excess_refunds(
     Ok(())
 }
 
-/// Asks the store again with the overdraft, if that lets a denied order fit.
+/// Tries a denied order again, if the overdraft of `approximate` mode would let it fit.
 async fn overdraw<S: Store>(
     core: &Core,
     store: &S,
@@ -111,7 +119,8 @@ async fn overdraw<S: Store>(
     take::again_unreported(core, store, order, Retake::On(terms)).await.map(drop)
 }
 
-/// Like [`first`], for an order without limits. The store only acts on its receipt, and counts any usage.
+/// Like [`first`], for an order in which no line has a limit. The store only records or settles the request's
+/// receipt, and counts any usage.
 ///
 /// # Errors
 /// The store has failed.
@@ -128,7 +137,8 @@ pub async fn without_limits<S: Store>(
     Ok(())
 }
 
-/// The first attempt at an order with or without limits, for which no caller has a deadline.
+/// Makes the first attempt at an order, whether or not it has limits. This is for internal charges, which
+/// have no deadline.
 ///
 /// # Errors
 /// The store has failed.
@@ -143,7 +153,8 @@ pub async fn first_of_any_order<S: Store>(
     }
 }
 
-/// Charges costs whose verdict nobody waits for. The receipt `step` makes the store take them only once.
+/// Charges costs for which no caller awaits a verdict. The store records the receipt id in `step`, so that a
+/// repeat is not charged again.
 ///
 /// # Errors
 /// The store has failed.
@@ -165,9 +176,9 @@ pub async fn report<'a, S: Store>(
     Ok(order)
 }
 
-/// Lowers the cost on a refilling limit to the tokens that are available, so that it causes no debt. A store
-/// that has lost its data presumes the rest spent already, and a debt would deny the tenant for it a second
-/// time.
+/// Lowers a charge on a limit that refills to the tokens that are available, so that it causes no debt. After
+/// a data loss the store already presumes the missing tokens spent. A debt would count them against the
+/// tenant twice.
 async fn cap_at_available(
     core: &Core,
     store: &impl Store,

@@ -1,4 +1,8 @@
-//! The call that decides a request, and its answer.
+//! The options, answers and errors of the limiter's API.
+//!
+//! A *permit* is one slot of a concurrency limit. A *settlement* replaces a request's estimated cost with its
+//! actual cost. An *open estimate* is a charge that counts against its limits, but is not billed until it is
+//! settled.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -14,37 +18,41 @@ use std::time::Duration;
 /// admit requests for free forever.
 pub const REPEAT_WITHIN: Micros = ReceiptStep::BRIEF_LIFETIME;
 
-/// Whole tokens by the name that policies give in `cost`. Each name occurs once.
+/// A request's named costs: pairs of a name, which policies give in `cost`, and whole tokens. Each name
+/// occurs once.
 pub type Costs<'a> = &'a [(&'a str, i64)];
 
-/// The buckets that a call may read or charge, by their ids without a window.
+/// The ids of the buckets that a call may read or charge. A quota's bucket has the same id here in every
+/// window.
 pub type CallBuckets = SmallVec<[BucketId; 4]>;
 
 /// What a caller wants done with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
+    /// Charges the request if it fits all matching limits.
     Check,
     /// Charges past usage to every matching limit, even beyond what remains. The verdict says whether a
     /// request would pass afterwards.
     Report,
-    /// Also takes permits of the `concurrent` limits. A denied request gets no handle, and one that matches
-    /// no such limit an empty one.
+    /// Like `Check`, and also takes permits of the `concurrent` limits. A denied request gets no permit
+    /// handle. A request that matches no such limit gets an empty handle.
     Acquire,
 }
 
-/// Whether an admission comes with a receipt, with which the caller settles it. Without a receipt, the
-/// request's id is kept only for retries.
+/// Whether an admitted request gets a receipt: a token with which its caller later sends the actual cost.
+/// Without a receipt, the request's id is kept only for retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReceiptWanted {
     Always,
     /// Only if a matching policy charges a named cost.
     ForNamedCosts,
     Never,
-    /// Always, and the cost is an [open estimate](quorate_quota::estimates) until it is settled.
+    /// The caller always gets a receipt, and the cost is an [open estimate](quorate_quota::estimates) until
+    /// it is settled.
     ForEstimate,
 }
 
-/// The options of a request, beside its subject and its plain cost.
+/// The options of a request, apart from its attributes and its unnamed cost.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
     pub operation: Operation,
@@ -53,7 +61,7 @@ pub struct Call<'a> {
     pub costs: Option<Costs<'a>>,
     /// Whether the caller wants a receipt. Ignored for a report.
     pub receipt: ReceiptWanted,
-    /// For a report: how long ago the usage was.
+    /// For `Operation::Report`: how long ago the reported tokens were used.
     pub age: Micros,
     /// The longest wait for a lease, after which the caller has no use for an answer.
     pub deadline: Option<Duration>,
@@ -71,8 +79,8 @@ impl Call<'_> {
     pub const REPORT: Self = Self { operation: Operation::Report, ..Self::CHECK };
     pub const ACQUIRE: Self = Self { operation: Operation::Acquire, ..Self::CHECK };
 
-    /// Whether the call has no id, named costs, open estimate or age, so that nothing of it must be
-    /// remembered.
+    /// Whether the call has no id, named costs, open estimate or age. The store then keeps no record of the
+    /// call.
     pub(crate) fn is_plain(&self) -> bool {
         self.id.is_none()
             && self.costs.is_none()
@@ -91,7 +99,7 @@ pub struct Answer {
     pub is_remembered: Option<bool>,
     /// The receipt with which the caller settles the estimate of an admitted request.
     pub receipt: Option<String>,
-    /// Set if the estimate is open: the time after which it lapses without a sign of life.
+    /// Set for an open estimate: how long it stays open unless the caller settles it or reports progress.
     pub open_for: Option<Micros>,
     /// The names in [`Call::costs`] that no matching policy charges.
     pub unknown_costs: Vec<String>,
@@ -123,7 +131,7 @@ pub enum CallError {
     Request(#[from] RequestError),
     #[error("{0}; give each request an id of its own")]
     Conflict(#[from] IdConflict),
-    /// The permits of a repeated request could not be renewed.
+    /// The request is a retry, and the permits that the original acquired could not be renewed.
     #[error(transparent)]
     Permits(PermitError),
 }
@@ -145,11 +153,11 @@ pub enum IdConflict {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PausedLimit {
     pub policy: Arc<str>,
-    /// The remaining time of the bucket's pause that ends last.
+    /// The time until the bucket serves again. If it has several pauses, the one that ends last counts.
     pub left: Micros,
 }
 
-/// Why a request was not matched, for a pause or an explanation.
+/// Why `pause` or `explain` could not match a request against the policies.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MatchError {
     #[error(transparent)]

@@ -1,4 +1,9 @@
-//! Reports the backlog of `allow_and_count` to the store.
+//! Sends the backlog to the store: the costs that `on_store_failure: allow_and_count` admitted while the
+//! store was down. Each *report* is one store call with some of those costs.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *receipt* is the store's record of a
+//! request id, by which it recognizes a retry or a settlement. A *settlement* replaces a request's estimated
+//! cost with its actual cost.
 
 mod file;
 
@@ -25,13 +30,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The most reports in flight.
+/// The most backlog reports that are sent concurrently, in one round.
 const ROUND_MAX: usize = 64;
-/// The pause after a round in which nothing was done.
+/// The pause after a round in which the store took no report.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// With an empty backlog, the pause between attempts to remove its file.
 const REMOVE_AFTER: Duration = Duration::from_secs(1);
-/// How long a settlement or a refund waits for its charge, which may be in another daemon's backlog.
+/// How long a settlement or refund waits for the store to get the original charge, which may be in another
+/// daemon's backlog.
 const CHARGE_WITHIN: Micros = Micros::seconds(3);
 /// The reports of a round reach the store within this time, or are refused as late.
 const SENT_WITHIN: Micros = Micros::seconds(15);
@@ -84,8 +90,8 @@ async fn deliver_all(core: &Core, store: &impl Store, file: &mut BacklogFile) ->
     }
 }
 
-/// Brings the file up to date and sends one round of reports. Sends nothing while the file holds costs
-/// without receipts, which the next daemon would count again.
+/// Brings the backlog file up to date and sends one round of reports. Sends nothing while the file lists
+/// costs as unsent, because after a crash the next daemon would send those again.
 async fn save_and_send(core: &Core, store: &impl Store, file: &mut BacklogFile) -> Delivery {
     if file.is_sending() {
         file.seal_sums(core).await;
@@ -109,8 +115,8 @@ async fn save_and_send(core: &Core, store: &impl Store, file: &mut BacklogFile) 
     delivery
 }
 
-/// Issues a new witness receipt (see `file.rs`) and saves the backlog with it. Its reports may then be sent
-/// while they are on disk.
+/// Issues a *witness* receipt, and saves the backlog to the file with the witness's id. The reports may then
+/// be sent: while the store has the witness, it also has their receipts, and ignores repeats.
 async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) {
     let witness = core.new_receipt();
     match send(core, store, &[], witness).await {
@@ -120,8 +126,8 @@ async fn begin_sending(core: &Core, store: &impl Store, file: &mut BacklogFile) 
     }
 }
 
-/// Returns a test for the reports that could count twice: those that an earlier daemon may have sent, and
-/// whose receipts the store may have forgotten.
+/// Returns a predicate that is true for reports that could be charged twice. An earlier daemon may have sent
+/// those, and the store may have forgotten their receipts.
 async fn double_count_test<'a>(
     core: &Core,
     store: &impl Store,
@@ -141,7 +147,7 @@ async fn double_count_test<'a>(
         } else {
             step.limits.lifetime
         };
-        // A settlement's receipt is as old as its estimate.
+        // A settlement uses the receipt of the original request, so its age counts from that request.
         let age = match step.action {
             ReceiptAction::Settle => {
                 sent_within.zip(cluster_time).map(|(age, now)| age.max(now - step.windows_at))
@@ -238,7 +244,8 @@ fn may_wait(report: &mut BacklogCall) -> bool {
     now < *report.absent_since.get_or_insert(now) + CHARGE_WITHIN
 }
 
-/// Whether the store would drop a part of a refund, whose charge another daemon may have yet to deliver.
+/// Whether the report refunds more than the store shows as spent. The store would drop that part, although
+/// the original charge may still be in another daemon's backlog.
 async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) -> Result<bool, StoreError> {
     if report.refunds().next().is_none() || !core.replicas().are_expected() {
         return Ok(false);
@@ -255,7 +262,7 @@ async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) ->
     Ok(refunds.iter().enumerate().any(lacks_room))
 }
 
-/// Turns deferred costs into reported charges under the `active` policies. Costs whose policy has been
+/// Turns backlog costs into unconditional charges under the `active` policies. Costs whose policy has been
 /// removed are left out.
 fn as_reports<'a>(
     core: &Core,
@@ -284,6 +291,8 @@ fn as_reports<'a>(
     Ok(charges)
 }
 
+/// Charges backlog `costs` to the store under the receipt in `step`, and returns the store's outcome for that
+/// receipt.
 async fn send(
     core: &Core,
     store: &impl Store,

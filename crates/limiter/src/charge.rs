@@ -1,4 +1,9 @@
-//! What a request asks of one limit. The charge is fixed before the store is called.
+//! `LineCharge`: what a request asks of one limit. It is worked out before the store is called.
+//!
+//! A *line* is the part of a request that concerns one limit. The *store* is the region's Redis, or its
+//! in-memory substitute. A *plan* is the quotas whose `then` names one prepaid credit, which pays once they
+//! are used up. *Usage* is the count of tokens for billing, which the store keeps beside the bucket and
+//! reports to the Raft log.
 
 use super::policy::cluster_time::CurrentWindow;
 use super::policy::customers::PolicyRef;
@@ -17,6 +22,7 @@ use quorate_quota::verdict::ReportedLimit;
 use std::cell::LazyCell;
 use std::sync::Arc;
 
+/// What a request asks of one limit: the bucket, the cost, and how the store must charge it.
 #[derive(Clone)]
 pub struct LineCharge<'a> {
     pub matched: MatchedCharge,
@@ -34,19 +40,22 @@ pub struct LineCharge<'a> {
     pub refund_age: Micros,
     /// The usage count that the charge goes to, if the policy keeps usage.
     pub counter: Option<Box<Counter>>,
+    /// Whether the bucket's customer is suspended.
     pub is_suspended: bool,
-    /// The original cost, if it was set to zero because the request is denied regardless.
+    /// The original cost, if the cost was set to zero because the request is denied whatever its limits say,
+    /// such as for a suspended customer.
     pub dropped_cost: Tokens,
-    /// The cached resolution of the policy and window, if later requests may share it.
+    /// The cache entry with this bucket's limit and window. `None` if the bucket is not cached.
     pub resolved: Option<Arc<Resolved>>,
-    /// Set for a quota with `then`, and for its credit, whose charge follows those of its quotas.
+    /// How the cost is divided between a quota with `then` and its prepaid credit. Set on the charges of
+    /// both. The credit's charge follows those of its quotas.
     pub portion: Option<Box<Portion>>,
-    /// The usage counter of the advance, for credit that pays in a quota's place or gets such a payment back.
+    /// For prepaid credit that pays in a quota's place, or is refunded such a payment: the counter of those
+    /// payments.
     pub advance: Option<Box<Counter>>,
 }
 
-/// How a request's cost is divided between a quota and the credit that its `then` names, from the side of one
-/// of them.
+/// One line's part of a cost that is divided between a quota and the prepaid credit that its `then` names.
 #[derive(Clone, Debug, Default)]
 pub struct Portion {
     pub is_credit: bool,
@@ -56,15 +65,16 @@ pub struct Portion {
     /// Whether the cost is a refund that could not be divided because the store failed. No `on_store_failure`
     /// serves such a refund.
     pub is_undivided: bool,
-    /// For credit: whether it takes over what its quotas turn out to lack. That needs quotas that are charged
-    /// unconditionally, and a balance.
+    /// For credit: whether it later pays any debt that this charge leaves on its quotas. That is so only if
+    /// the quotas are charged unconditionally and the credit has a balance.
     pub backs_plan: bool,
     /// For a quota in a settlement: the original request's window and quota, if that window has ended.
     pub ended: Option<Box<PaidFor>>,
-    /// For credit: the id and lifetime of the store's count of what it has paid in the quotas' current
-    /// windows.
+    /// For credit: the id and lifetime of the store's counter of what the credit has paid in its quotas'
+    /// current windows.
     pub paid_in_window: Option<(BucketId, Micros)>,
-    /// For credit: the id and lifetime of the store's count of what it has paid for this request's id.
+    /// For credit: the id and lifetime of the store's counter of what the credit has paid for this request
+    /// id.
     pub paid_for_id: Option<(BucketId, Micros)>,
 }
 
@@ -75,8 +85,8 @@ pub enum PayerState {
     Pays,
     /// The line pays nothing, or nothing more, and is only read.
     Idle,
-    /// The quota seems used up, so credit pays. The store admits the request only if the region has still
-    /// spent this much of the quota.
+    /// The quota seems used up, so credit pays. The store checks that: it admits the request only if the
+    /// region has spent at least this many tokens of the quota.
     IdleIfSpent(Tokens),
     /// This credit cannot pay what a used-up quota leaves of the cost, so it denies.
     TooLittle,
@@ -87,7 +97,7 @@ impl PayerState {
         if is_idle { Self::Idle } else { Self::Pays }
     }
 
-    /// The amount of [`Self::IdleIfSpent`].
+    /// For [`Self::IdleIfSpent`]: the tokens of the quota that the region must have spent.
     pub fn spent_min(self) -> Option<Tokens> {
         if let Self::IdleIfSpent(tokens) = self { Some(tokens) } else { None }
     }
@@ -98,21 +108,24 @@ impl PayerState {
 pub enum ChargeKind {
     /// No limit applies. The charge may still count as usage.
     Unlimited,
-    /// The caller may not create the bucket before this time has passed, if ever.
+    /// The bucket is new, and the cap on new buckets refuses it. The value is the time until a retry may
+    /// succeed, or `None` for never.
     Refused(Option<Micros>),
     TokenBucket,
     /// A fixed window, or prepaid credit. The charge goes to the bucket of the current window.
     Quota(CurrentWindow),
-    /// A pooled sliding limit.
+    /// A sliding-window limit that has a pool. Each admitted token occupies one *slot* for the window's
+    /// length.
     Slots,
-    /// Permits, or a sliding limit in `split`, with their span.
+    /// A concurrency limit, or a sliding limit in `split` mode. The duration is the permits' lifetime or the
+    /// window's length.
     Count(CountKind, Micros),
 }
 
 /// How a cost is charged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChargeRule {
-    /// Only if it fits.
+    /// The cost is charged only if the bucket has the tokens.
     Fitting,
     /// Unconditionally, because the policy says `charge: always`.
     Always,
@@ -140,12 +153,14 @@ impl<'a> LineCharge<'a> {
         self.payer_state() != PayerState::Pays
     }
 
-    /// See [`Portion::is_undivided`].
+    /// Whether this is a refund that a store failure kept from being divided between quota and credit. See
+    /// [`Portion::is_undivided`].
     pub fn is_undivided(&self) -> bool {
         self.portion.as_ref().is_some_and(|portion| portion.is_undivided)
     }
 
-    /// See [`Portion::backs_plan`].
+    /// Whether this credit later pays any debt that the charge leaves on its quotas. See
+    /// [`Portion::backs_plan`].
     pub fn backs_plan(&self) -> bool {
         self.portion.as_ref().is_some_and(|portion| portion.backs_plan)
     }
@@ -154,11 +169,13 @@ impl<'a> LineCharge<'a> {
         self.portion.as_ref().is_some_and(|portion| portion.is_credit)
     }
 
+    /// Whether the policy is a meter: it has no limit, and only counts usage.
     pub fn is_meter(&self) -> bool {
         self.policy.policy.meter.is_some()
     }
 
-    /// The window of a quota or of a meter.
+    /// The window in which the charge is counted, for a quota or for a meter (a policy that only counts
+    /// usage).
     pub fn counted_window(&self) -> Option<Window> {
         self.window().or_else(|| self.counter.as_ref().map(|counter| counter.window))
     }
@@ -184,7 +201,8 @@ impl<'a> LineCharge<'a> {
         }
     }
 
-    /// The quota's window, if it is so short that regions may have standing allotments in it.
+    /// The quota's window, if it is so short that regions get their part of the pool in each window without
+    /// asking.
     pub fn short_window(&self) -> Option<Window> {
         self.window().filter(|_| self.policy.policy.has_standing_allotments())
     }
@@ -194,7 +212,7 @@ impl<'a> LineCharge<'a> {
         self.window().map_or(self.policy.share, |window| self.policy.share_in(window))
     }
 
-    /// The region's reserve as a bucket.
+    /// The capacity and refill of the region's reserve, as the store needs them.
     pub fn shape(&self) -> ReserveShape {
         self.window().map_or(self.policy.shape, |window| self.policy.shape_in(window))
     }
@@ -204,7 +222,7 @@ impl<'a> LineCharge<'a> {
         !matches!(self.kind, ChargeKind::Unlimited | ChargeKind::Refused(_))
     }
 
-    /// Whether the store has a limit for this charge, or a count of its usage.
+    /// Whether the charge goes to the store, because it has a limit or counts usage.
     pub fn is_stored(&self) -> bool {
         self.is_limited() || self.counter.is_some()
     }
@@ -214,6 +232,7 @@ impl<'a> LineCharge<'a> {
         matches!(self.kind, ChargeKind::TokenBucket | ChargeKind::Quota(_) | ChargeKind::Slots)
     }
 
+    /// Whether the limit is a sliding window with a pool.
     pub fn slides(&self) -> bool {
         matches!(self.kind, ChargeKind::Slots)
     }
@@ -227,12 +246,13 @@ impl<'a> LineCharge<'a> {
         matches!(self.matched.limit, ChargeLimit::Override { .. })
     }
 
-    /// Whether the charge waits in the backlog if the store fails.
+    /// Whether the cost is kept and charged later if the store fails.
     pub fn is_deferrable(&self) -> bool {
         self.is_counted_later() && self.policy.policy.permits().is_none()
     }
 
-    /// Whether the policy says `allow_and_count`. Its permits wait for the store too, but not in the backlog.
+    /// Whether the policy says `on_store_failure: allow_and_count`. Unlike `is_deferrable`, this includes
+    /// concurrency limits, whose permits are queued separately.
     pub fn is_counted_later(&self) -> bool {
         self.policy.policy.on_store_failure == OnStoreFailure::AllowAndCount
     }
@@ -242,7 +262,8 @@ impl<'a> LineCharge<'a> {
         self.policy.shared.policy.gateway.as_deref()
     }
 
-    /// The whole limit with its overshoot, or the region's share in `split`.
+    /// The most tokens that the bucket can admit at once: the whole limit plus its overshoot, or the region's
+    /// share in `split`.
     pub fn bound(&self) -> Tokens {
         match self.policy.pooled {
             true => self.policy.bound().map_or(Tokens::ZERO, |(_, burst)| burst),
@@ -280,8 +301,8 @@ impl<'a> LineCharge<'a> {
         self.reported_limit().size()
     }
 
-    /// The largest cost that can pass. Credit may briefly hold more than its size, if a refund has returned
-    /// tokens that its quotas had repaid already.
+    /// The largest cost that can pass. Prepaid credit may briefly exceed its size: a quota may have repaid
+    /// tokens to it, which a refund then returns again.
     pub fn ceiling(&self) -> Tokens {
         if self.is_credit() { self.size().max(self.cost()) } else { self.size() }
     }

@@ -1,5 +1,9 @@
-//! Divides a cost under `then`. A customer's *plan* is the quotas that name one prepaid credit. The plan pays
-//! as much as all of its quotas have left, and the credit pays the rest.
+//! Divides a request's cost between a customer's quotas and its prepaid credit. A *plan* is the quotas whose
+//! `then` names one credit. The plan pays what each of its quotas can cover, and the credit pays the rest. A
+//! *reading* is a store call that only reads the balances.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A *view* is
+//! what the region knows of a bucket beyond the store's answer, such as the pool's level.
 //!
 //! Credit pays whenever the plan cannot pay now. So a check asks the plan for all of its cost first, and
 //! waits for leases like any other. If it is denied, it starts again and asks the plan for less. What credit
@@ -43,8 +47,7 @@ const CONTENTION_PAUSE: Duration = Duration::from_millis(10);
 /// After a request has waited in vain for other regions' tokens, later requests skip that wait for this long.
 const UNREACHABLE_FOR: Micros = Micros::seconds(30);
 
-/// What a denied attempt has shown about one plan (the quotas that name one credit), or about one of its
-/// quotas.
+/// What a denied attempt has shown about how much a plan, or one of its quotas, can pay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PlanFinding {
     /// A quota that seemed used up has tokens again.
@@ -57,8 +60,8 @@ enum PlanFinding {
     Paid(Tokens),
 }
 
-/// Identifies the plan that a finding is about: its quotas' lines, buckets and sizes. So a finding does not
-/// carry over to the next window, or past a change of the customer's plan.
+/// Identifies a plan by the line indices, buckets and sizes of its quotas. A `PlanFinding` is filed under
+/// this key, so it does not carry over to the next window, or past a change of the customer's plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SizedPlan {
     payers: Payers,
@@ -74,7 +77,7 @@ impl SizedPlan {
     }
 }
 
-/// What a check has learnt in its earlier attempts.
+/// What a request's earlier attempts have shown about how much its quotas and credit can pay.
 #[derive(Debug, Default)]
 pub struct Findings {
     of_plans: Vec<(SizedPlan, PlanFinding)>,
@@ -92,8 +95,9 @@ impl Findings {
         latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
     }
 
-    /// Records that credit has paid these [excesses](super::redivide::excesses) of an `order`. The order's
-    /// next attempt then charges only the other limits, and leaves the receipt.
+    /// Records that credit has paid the [excesses](super::redivide::excesses) of an `order`: the tokens that
+    /// its quotas lacked. The order's next attempt then charges only the other limits, and stores the
+    /// request's receipt.
     pub fn note_moved(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
         for payers in
             order.with_credit().into_iter().filter(|payers| !is_conditional(&order.lines[payers.first]))
@@ -105,13 +109,14 @@ impl Findings {
         }
     }
 
-    /// Until when all further attempts at an `order` may wait, within the caller's `deadline`.
+    /// The deadline for the lease waits of all further attempts at an `order`. The first call fixes it,
+    /// within the caller's `deadline`.
     pub fn end_of_waits(&mut self, order: &Order<'_>, deadline: Option<Instant>) -> Instant {
         *self.until.get_or_insert_with(|| after_wait(order, deadline))
     }
 }
 
-/// The end of one wait for an `order` that begins now.
+/// The time at which an `order` stops waiting for leases if it begins now, within the caller's `deadline`.
 fn after_wait(order: &Order<'_>, deadline: Option<Instant>) -> Instant {
     restart::from_now(order.lines.iter().map(|line| line.policy.wait()).max(), deadline)
 }
@@ -180,7 +185,8 @@ fn is_conditional(quota: &Line<'_>) -> bool {
     }
 }
 
-/// If the store's last answer showed the quota as used up, returns how much of it the region had spent.
+/// If the quota is still used up according to its cached last answer from the store, returns how many of its
+/// tokens the region had spent.
 async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at, unreachable_until } = quota.resolved.as_ref()?.used_up()?;
     // The store does not see refunds in other regions, so a replica first asks its member for the pool's
@@ -213,8 +219,8 @@ pub async fn divide_by_reading(
     }
     let (mut reading, read) = read_all(core, store, order, payers).await?;
     if whole < Tokens::ZERO {
-        // The credit gets back no more than its bucket has room for. A settlement from earlier windows may
-        // have used some of that room.
+        // Refund to the credit no more than its bucket has room for. The settlement of a request from an
+        // earlier window may have used some of that room.
         let room = reading.lines[read.credit].stored().map_or(Tokens::ZERO, |got| got.cap - got.level);
         let returned = sources::paid_by_credit(&reading, read.credit).0.min(room).min(-whole).or_zero();
         sources::divide(order, payers, whole + returned);
@@ -230,7 +236,7 @@ pub async fn divide_by_reading(
         // The quota's window has ended. Assume that it is as used up as the estimate found it.
         false if has_paid => Tokens::ZERO,
         false if order.is_settlement() => whole,
-        // A late report has no estimate, so go by the ended window's usage.
+        // A report for an ended window has no estimate to go by, so use that window's usage.
         false => {
             let (quota, used) = (&reading.lines[at], views[at].used_everywhere(reading.used_of(at)));
             sources::paid_for(quota)
@@ -240,8 +246,8 @@ pub async fn divide_by_reading(
     };
     let in_plan = read.quotas().map(room).fold(whole, Tokens::min).or_zero();
     sources::divide(order, payers, if has_credit { in_plan } else { whole });
-    // Credit can later take over only what running windows were charged. A charge to an ended window cannot
-    // be moved, and the current window had no part in it.
+    // Credit can take over a quota's debt later only if the quota's window is still running. A charge to an
+    // ended window cannot be moved, and has not touched the current window.
     let is_movable =
         order.lines[payers.quotas()].iter().all(|quota| quota.is_limited() && quota.charges_always());
     if has_credit && in_plan.is_positive() && is_movable {
@@ -250,8 +256,8 @@ pub async fn divide_by_reading(
     Ok(())
 }
 
-/// Reads the balances of these `payers` without charging them. Returns an order of just their lines, their
-/// indices in it, and the view of each line.
+/// Reads the balances of these quotas and their credit without charging them. Returns an order with only
+/// their lines, the lines' indices in that order, and the view of each line.
 ///
 /// # Errors
 /// The store has failed.
@@ -266,7 +272,8 @@ pub async fn read_balances<'a>(
     Ok((reading, read, views))
 }
 
-/// Lets a credit that is in debt deny a check without a cost, if one of its quotas is used up.
+/// For a zero-cost check: lets the credit deny the request if the credit is in debt and one of its quotas is
+/// used up.
 async fn let_credit_debt_deny(
     core: &Core,
     store: &impl Store,
@@ -319,19 +326,21 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
     charge
 }
 
-/// The tokens that the customer has left in all regions, of the limit in the line with index `at`.
+/// The tokens that the customer has left in all regions together, for the limit of line `at`.
 pub fn tokens_left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
     judge::left_of(&order.lines[at], &views[at], order.used_of(at))
 }
 
-/// The cost that lines before `at` ask of the same bucket, since two descriptors may share one.
+/// The total cost that the lines before `at` ask of line `at`'s bucket. Two descriptors of a request may
+/// match the same bucket.
 fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
     let same = order.lines[..at].iter().filter(|line| line.bucket() == order.lines[at].bucket());
     same.map(|line| line.cost().or_zero()).sum()
 }
 
-/// Adds what the store's last answer shows to the `findings`. Returns whether the request must start again,
-/// and then moves its `deadline` earlier, so that all attempts together wait at most twice.
+/// Returns whether the request must start again with another division between quotas and credit. Adds what
+/// the store's last answer shows to the `findings`. On a restart it also moves the `deadline` earlier, so
+/// that all attempts together wait for leases at most twice.
 pub async fn must_start_again(
     (order, views): (&mut Order<'_>, &[View]),
     findings: &mut Findings,
@@ -413,8 +422,8 @@ fn finding_of_plan(
         // A check without a cost is denied by the credit's debt, which no other division changes.
         return order.lines[payers.credit].whole_cost().is_positive().then_some(PlanFinding::NoCredit);
     }
-    // Skip a quota that a lease would have served. It has not waited for that lease, because another limit
-    // denies.
+    // Skip a quota that lacked only a lease. It did not wait for that lease, because another limit denies the
+    // request.
     let excused_lines = judge::excused_lines(order, views);
     let each = payers
         .quotas()
@@ -438,8 +447,8 @@ fn finding_of_quota(
         _ => return None,
     };
     let (quota, share) = (&order.lines[at], |tokens| usable_part(order, at, tokens));
-    // If the tokens that the quota seems to have did not fit, the tenant's other requests are about to take
-    // them.
+    // If a cost that the quota seemed to cover did not fit, the tenant's other requests are about to take
+    // those tokens. So try only smaller amounts.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
     let anywhere = share(tokens_left(order, views, at));
     let payable =
@@ -453,23 +462,23 @@ fn finding_of_quota(
     if !has_credit_failed && (suffices(tokens) || is_over && !order.lines[payers.credit].is_idle()) {
         Some(PlanFinding::Left(tokens))
     } else if is_over && is_untried(&anywhere) && suffices(anywhere) {
-        // The tenant has enough, and only a fault keeps it from paying. Ask the plan for all that it has
-        // anywhere, so that the denial names the fault. Credit may have failed only because it was asked to
-        // pay for the plan's unreachable tokens.
+        // The tenant has enough tokens, and only a fault keeps them out of reach. Ask the plan for all that
+        // it has in any region, so that the denial's reason is the fault. The credit may have failed only
+        // because it was asked to cover the plan's unreachable tokens.
         Some(PlanFinding::Left(anywhere))
     } else {
         is_over.then_some(PlanFinding::NoCredit)
     }
 }
 
-/// The part of these `tokens` that the quota in line `at` can use: at most its size, less what earlier lines
-/// ask of the same bucket. The pool may hold more if the quota has just been raised.
+/// How many of these `tokens` the quota in line `at` can use: at most its size, less what earlier lines ask
+/// of the same bucket. The pool may hold more than that size if the quota has just been raised.
 fn usable_part(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
     (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
 }
 
-/// Marks the credit as too small for the request. The retry time is when the quotas can pay what the credit
-/// cannot, so a quota that can pay that now no longer denies.
+/// Marks the credit as too small for the request. A retry can pass once the quotas can pay the part that the
+/// credit cannot. So a quota that could pay that part now stops denying, and does not set the retry time.
 fn deny_for_credit((order, views): (&mut Order<'_>, &[View]), payers: Payers) {
     let rest = order.lines[payers.credit].whole_cost() - tokens_left(order, views, payers.credit).or_zero();
     let has_rest = |at: &usize| rest <= usable_part(order, *at, tokens_left(order, views, *at));

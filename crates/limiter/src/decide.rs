@@ -1,4 +1,9 @@
-//! The entry point of the decision path.
+//! The limiter's entry point: the `Decide` trait that front ends call, and `Limiter`, which implements it.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. A *permit* is one slot of a concurrency limit. An
+//! *open estimate* is a charge that counts against its limits, but is not billed until it is settled. A
+//! *plan* is the quotas whose `then` names one prepaid credit, which pays once they are used up.
 
 use super::calls::{
     Answer, Call, CallBuckets, CallError, IdConflict, MatchError, Operation, PausedLimit, PermitError,
@@ -59,7 +64,8 @@ pub trait Decide: Clone + Send + Sync + 'static {
         std::future::ready(Err(SettleError::Malformed))
     }
 
-    /// Keeps an open estimate open, with the cost `so_far`. Returns the time until it lapses.
+    /// Extends the life of an open estimate, and records its cost `so_far`. Returns the time until the
+    /// estimate lapses.
     ///
     /// # Errors
     /// See [`SettleError`].
@@ -90,7 +96,8 @@ pub trait Decide: Clone + Send + Sync + 'static {
         std::future::ready(Err(PermitError::Unknown))
     }
 
-    /// Stops the buckets that a `request` matches for this `length`, as far as their `pause_max` allows.
+    /// Makes the buckets that a `request` matches deny everything for this `length` of time, capped by each
+    /// policy's `pause_max`.
     ///
     /// # Errors
     /// See [`MatchError`].
@@ -108,7 +115,8 @@ pub trait Decide: Clone + Send + Sync + 'static {
         Ok(Vec::new())
     }
 
-    /// The buckets that the `request` matches. Calls that share none can be decided in any order.
+    /// The buckets that the `request` matches. Calls that have no bucket in common can be decided in any
+    /// order.
     fn buckets(&self, request: &Request<'_>) -> CallBuckets {
         let _ = request;
         CallBuckets::new()
@@ -120,7 +128,8 @@ pub trait Decide: Clone + Send + Sync + 'static {
         CallBuckets::new()
     }
 
-    /// A clone that attributes new buckets to `caller`. The default implementation ignores the caller.
+    /// A clone of this limiter that counts new buckets against the budget of this `caller`. The default
+    /// implementation ignores the caller.
     #[must_use]
     fn on_behalf_of(&self, caller: Caller) -> Self {
         let _ = caller;
@@ -143,8 +152,9 @@ impl<S: Store> Limiter<S> {
         Self { store, core, caller: Caller::ANYONE }
     }
 
-    /// Charges the store with what `on_store_failure: allow_and_count` and `local` admit, and credit with
-    /// what its quotas prove to lack. Each daemon that serves callers runs this once, until `stop` is ready.
+    /// Runs the limiter's background tasks until `stop` is ready. They charge the store with what was
+    /// admitted while it was down, and move quotas' debts to prepaid credit. Each daemon that serves callers
+    /// runs this once.
     pub async fn catch_up(self, mut file: BacklogFile, stop: impl Future) {
         let (core, store, debts) = (&self.core, &self.store, std::mem::take(&mut file.debts));
         tokio::select! {
@@ -180,8 +190,9 @@ impl<S: Store> Limiter<S> {
         Ok(answer)
     }
 
-    /// Decides a request whose descriptors bring their own limits, and then reports its cost to the policies
-    /// that those have replaced. A request whose usage is neither counted nor deferred does not pass.
+    /// Decides a request whose descriptors bring their own limits. Then counts its cost as usage of the
+    /// policies that those limits replaced. The request is denied if that usage can be neither counted nor
+    /// queued for later.
     async fn decide_with_overrides(
         &self,
         request: &Request<'_>,
@@ -279,8 +290,8 @@ impl<S: Store> Limiter<S> {
         }
     }
 
-    /// Moves to credit the part of an unconditional charge that the plans of a denied `check` could not
-    /// cover. Returns whether anything was moved, in which case the check must start again.
+    /// For a denied `check` under `charge: always`: moves to credit the tokens that its quotas were charged
+    /// but did not have. Returns whether anything was moved, in which case the check must start again.
     async fn move_excesses(
         &self,
         (active, check): (&ActivePolicies, &Order<'_>),
@@ -307,8 +318,8 @@ impl<S: Store> Limiter<S> {
         has_moved
     }
 
-    /// The retry loop of an order. After each answer of the store it reads the pool and judges, and then
-    /// waits, changes the terms, or answers. Every attempt after the first is made here.
+    /// The retry loop of an order. After each answer of the store, the `retry_plan` chooses to wait for a
+    /// lease, to ask again under an exception, or to answer. Every attempt after the first is made here.
     ///
     /// # Errors
     /// The request must start again. The value is the time until which it may then wait.
@@ -340,7 +351,8 @@ fn is_plainly_admitted(core: &Core, order: &Order<'_>) -> bool {
     order.outcome != OrderOutcome::Denied && !order.lines.iter().any(|line| look::needs_full_view(core, line))
 }
 
-/// Builds the verdict, and records it: for retries, in the backlog, in metrics and in the denial log.
+/// Builds the verdict and records it: in the request's idempotency state, in the metrics and in the denial
+/// log. If the store is down, also queues the costs for later.
 fn conclude(
     (core, active): (&Core, &ActivePolicies),
     request: &Request<'_>,

@@ -1,4 +1,8 @@
-//! A line's state on a bucket with `yield`, `fair_by` or a pause.
+//! The state of one request on a bucket that is paused, or that priority classes (`yield`) or tenants
+//! (`fair_by`) compete for.
+//!
+//! A request's *floor* is the tokens that it must leave in the bucket for other priority classes and tenants.
+//! The *store* is the region's Redis, or its in-memory substitute.
 
 use super::state::shares::SharedBucket;
 use quorate_quota::amount::{Micros, Tokens};
@@ -6,6 +10,7 @@ use quorate_quota::bucket::Overdraw;
 use quorate_quota::policy::{Floor, Sharer, Sharing};
 use std::sync::Arc;
 
+/// Whether a request's bucket is paused, or is shared by `yield` or `fair_by`.
 #[derive(Clone)]
 pub enum SharingState {
     /// The bucket is paused, so the request is denied and costs nothing.
@@ -13,8 +18,10 @@ pub enum SharingState {
     Active(FairShare),
 }
 
+/// A request on a bucket that a caller has paused.
 #[derive(Clone, Copy, Debug)]
 pub struct Paused {
+    /// The time until the pause ends.
     pub left: Micros,
     /// What the caller's retry will cost.
     pub cost: Tokens,
@@ -26,31 +33,32 @@ pub struct Paused {
 #[derive(Clone)]
 pub struct FairShare {
     pub bucket: Arc<SharedBucket>,
+    /// The request's priority class and tenant.
     pub sharer: Sharer,
+    /// The tenant's name for operators, after redaction.
     pub name: Arc<str>,
     /// The floor that the last attempt had to leave. `None` for reports and refunds, which are never held
     /// back.
     pub kept_back: Option<KeptBack>,
-    /// Whether the cost currently counts as taken. It does while the store is asked, so that requests in
-    /// flight see each other.
+    /// Whether the cost is counted in the tenant's recent use right now. It is while the store call is in
+    /// flight, so that concurrent requests see each other.
     pub is_taking: bool,
     /// Whether the cost has been counted as the tenant's demand.
     pub is_demand_counted: bool,
 }
 
-/// The tokens that a request must leave for other classes and tenants. This floor applies to the region's
-/// store and the pool's free tokens together. The store sees only its own tokens, so it is told how many the
-/// pool has.
+/// A request's floor, with the amounts that it is computed from. The floor applies to the region's store and
+/// the pool's free tokens together. The store sees only its own tokens, so it is told how many the pool has.
 #[derive(Clone, Copy, Debug)]
 pub struct KeptBack {
     pub floor: Floor,
     pub cost: Tokens,
     /// The burst of the region's store and the free pool together.
     pub size: Tokens,
-    /// The free tokens in the pool, and the store's capacity when they were read. A later lease may have
-    /// moved them into the store.
+    /// The pool's free tokens, and the capacity of the store's bucket when they were read. A later lease may
+    /// have moved those tokens into the store.
     pub in_pool: Overdraw,
-    /// The burst that the region would have if no other held a lease.
+    /// The burst that the region would have if no other region held a lease.
     pub whole_size: Tokens,
 }
 
@@ -59,7 +67,7 @@ impl FairShare {
         (self.sharer, &self.name)
     }
 
-    /// What the tenant's next request must leave.
+    /// The floor that the tenant's next request must leave in the bucket.
     pub fn floor(&self, sharing: &Sharing) -> Floor {
         self.take(sharing, Tokens::ZERO)
     }

@@ -1,6 +1,6 @@
-//! The exceptions that let a request pass although the store's plain answer would deny it. Most return other
-//! terms on which to ask the store again. Those for a failed store decide without it, and later deliver what
-//! it has missed.
+//! The exceptions that let a request pass although the store (the region's Redis) would deny it, or is down.
+//! Most return relaxed *terms* on which to ask the store again, such as leave to go into debt. The exceptions
+//! for a failed store decide without it, and later send it the charges that it has missed.
 //!
 //! | module | lets a request pass although |
 //! | --- | --- |

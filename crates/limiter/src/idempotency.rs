@@ -1,5 +1,9 @@
-//! The state of a call with an id or named costs. Its `Idempotency` prices the matched limits, asks the store
-//! for a receipt, and collects what the answer needs.
+//! The state of a call that has an idempotency key or named costs. `Idempotency` sets the cost of each
+//! matched limit, asks the store for a receipt, and collects what the answer needs.
+//!
+//! A *receipt* is the store's record of a request id, by which it recognizes a retry or a settlement. A
+//! *settlement* replaces a request's estimated cost with its actual cost. An *open estimate* is a charge that
+//! counts against its limits, but is not billed until it is settled.
 
 use super::calls::{Answer, Call, IdConflict, Operation, REPEAT_WITHIN, ReceiptWanted};
 use super::charge::{ChargeRule, LineCharge};
@@ -21,14 +25,17 @@ use quorate_store::{
 };
 use std::sync::Arc;
 
-/// The `windows_at` that marks a brief receipt, which serves only retries. No window starts at this time.
+/// The sentinel in `windows_at` for a short-lived receipt, which recognizes retries but cannot be settled. No
+/// window starts at this time.
 const NO_WINDOWS: Micros = Micros(1);
 
+/// The state of one call that has an idempotency key, named costs, an open estimate or an age.
 pub struct Idempotency<'a> {
     call: Call<'a>,
     /// The store's operation on the call's receipt. `None` for a report without an id.
     step: Option<ReceiptStep>,
     unknown_costs: Vec<String>,
+    /// The entries of the policies' `prices` that the request has matched.
     prices: Vec<MatchedPrice>,
     /// What each limit was charged, for the receipt. `None` if the caller gets no receipt.
     estimates: Option<Vec<Estimate>>,
@@ -79,12 +86,13 @@ impl<'a> Idempotency<'a> {
         self.call.receipt == ReceiptWanted::ForEstimate
     }
 
-    /// See [`Call::age`].
+    /// For a usage report: how long ago the tokens were used. Zero for other calls. See [`Call::age`].
     pub fn age(&self) -> Micros {
         if self.call.operation == Operation::Report { self.call.age } else { Micros::ZERO }
     }
 
-    /// The id of the request's permits. Every retry gets the same, and so finds the permits of the first.
+    /// The id of the request's permits (concurrency slots). Every retry gets the same id, and so finds the
+    /// permits of the original request.
     pub fn permit_id(&self) -> PermitId {
         let mut id = PermitId([0; 16]);
         if let Some(step) = &self.step {
@@ -142,7 +150,8 @@ impl<'a> Idempotency<'a> {
         if is_brief {
             (step.kept, step.windows_at) = (ReceiptKept::Briefly, NO_WINDOWS);
         } else if self.is_open || charges.iter().any(LineCharge::slides) {
-            // Use the request's time, from which a settlement computes its age and finds its slots.
+            // Use the request's time. A settlement computes the request's age from it, and so finds its place
+            // in a sliding window.
             let lasts =
                 charges.iter().filter_map(LineCharge::counted_window).map(|window| window.end - Micros(1));
             step.windows_at = lasts.fold(time.now().unwrap_or_default(), Micros::min).max(step.windows_at);
@@ -160,7 +169,8 @@ impl<'a> Idempotency<'a> {
         }
     }
 
-    /// Whether a brief receipt will do, because only the caller's retry will look for the id.
+    /// Whether a short-lived receipt is enough, because only a prompt retry by the caller will look for the
+    /// request's id.
     fn may_be_brief(&self, charges: &[LineCharge<'_>]) -> bool {
         // `allow_and_count` sends an unanswered request again once the outage is over.
         let may_repeat_later =
@@ -168,7 +178,7 @@ impl<'a> Idempotency<'a> {
         !self.needs_receipt(charges.iter()) && !may_repeat_later
     }
 
-    /// Notes how the request was decided.
+    /// Records the outcome of the `order`, and what each limit was charged, for the answer and its receipt.
     pub fn note(&mut self, order: &Order<'_>) {
         (self.needs_store, self.outcome) = (order.needs_store(), order.receipt);
         self.is_store_down = order.is_store_down();
@@ -203,8 +213,8 @@ impl<'a> Idempotency<'a> {
         self.step
     }
 
-    /// Notes that the receipt waits in the backlog. The receipt then covers only the charges that were
-    /// deferred with it.
+    /// Records that the store was down, and that the request's costs and receipt are queued for it. The
+    /// receipt then lists only the charges that were queued.
     pub fn note_deferred(&mut self, order: &Order<'_>, deferral: Deferral) {
         let outcome = match deferral {
             Deferral::Remembered(outcome) => outcome,
@@ -235,6 +245,8 @@ impl<'a> Idempotency<'a> {
         matches!(self.outcome, Some(ReceiptOutcome::Found(_)))
     }
 
+    /// Completes the `answer` with the caller's receipt. Fails if the request's id is known and the request
+    /// is no valid retry.
     pub fn answer(self, core: &Core, mut answer: Answer) -> Result<Answer, IdConflict> {
         core.metrics().unknown_costs(self.unknown_costs.len());
         answer.unknown_costs = self.unknown_costs;
@@ -259,8 +271,8 @@ impl<'a> Idempotency<'a> {
             }
         };
         answer.is_remembered = Some(windows_at.is_some());
-        // An open estimate gets a receipt even if the store had no room for it. The pool can settle it, and a
-        // duplicate from a retry lapses.
+        // An open estimate gets a receipt even if the store had no room to record it. The pool can settle
+        // such an estimate. If a retry opens it a second time, the duplicate lapses.
         let is_open_anyway = self.is_open && matches!(self.outcome, Some(ReceiptOutcome::NoRoom));
         let windows_at = windows_at.or(is_open_anyway.then_some(step.windows_at));
         let windows_at = windows_at.filter(|at| *at != NO_WINDOWS);
@@ -270,7 +282,8 @@ impl<'a> Idempotency<'a> {
         }
         answer.open_for = windows_at.filter(|_| is_open).map(|_| step.limits.lifetime);
         answer.receipt = windows_at.zip(self.estimates).map(|(windows_at, mut estimates)| {
-            // `windows_at` names the latest window, and a retry may have met a later one than its request.
+            // `windows_at` lies in the original request's latest window. A retry may have fallen into a later
+            // window, so drop such a start.
             for estimate in &mut estimates {
                 estimate.window_start.take_if(|start| *start >= windows_at);
             }
@@ -288,8 +301,8 @@ impl<'a> Idempotency<'a> {
     }
 }
 
-/// Where the receipt of these charges is stored. An encoded receipt needs one more entry to name that place,
-/// so a request with `CHARGES_MAX` charges gets no home.
+/// The customer on whose Redis Cluster shard the receipt of these charges is stored. Naming the customer
+/// takes one entry of the encoded receipt, so a request with `CHARGES_MAX` charges names none.
 fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
     let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
     let customer = |charge: &LineCharge<'_>| {
@@ -298,8 +311,8 @@ fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
     if charges.len() < CHARGES_MAX { ReceiptHome::of(stored.map(customer)) } else { ReceiptHome::None }
 }
 
-/// Checks that a request whose id was `found` is a valid retry. Any age will do for a report, which admits
-/// nothing, and for a brief receipt, which expires in time.
+/// Checks that a request whose id was `found` is a valid retry. `takes_any_age` skips the age check. It is
+/// set for a usage report, which admits nothing, and for a short-lived receipt, which expires by itself.
 fn check_retry(found: FoundReceipt, takes_any_age: bool) -> Result<(), IdConflict> {
     match found {
         FoundReceipt { is_settled: true, .. } => Err(IdConflict::Settled),

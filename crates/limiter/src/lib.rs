@@ -1,10 +1,12 @@
 //! The decision path: turns a request into a verdict without leaving the region.
 //!
-//! `Limiter::decide` matches the request, and asks the store once. The usual request is then answered. Any
-//! other goes round one loop: look at the pool, judge, and then wait, change the terms, or answer. Only a
-//! wait depends on other regions, and the policy's `wait` bounds it.
+//! `Limiter::decide` matches the request against the policies, and calls the store (the region's Redis) once.
+//! That answers most requests. The others enter a loop: read the pool's state, and then wait for a lease, ask
+//! the store again under an exception, or answer. Only a wait depends on other regions, and the policy's
+//! `wait` bounds it.
 //!
-//! Each row imports only from those above it, and `tests/tidy/main.rs` holds that.
+//! The modules in each row of this table import only from the rows above it. `tests/tidy/main.rs` checks
+//! that.
 //!
 //! | modules | hold |
 //! | --- | --- |

@@ -1,4 +1,10 @@
-//! One limit's charge within a request: the terms on which the store is asked, and what it has answered.
+//! A *line* is the part of a request that concerns one limit. It holds the charge, the *terms* on which the
+//! store is asked for it, and the store's answer.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *reserve* is the part of a limit that
+//! a region may spend without a lease. The *overdraft* is the extra tokens that `approximate` mode lets a
+//! region spend before it has leased them. A *slot* is the place that one admitted token occupies in a
+//! sliding window. A *permit* is one slot of a concurrency limit.
 
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fair_share::{FairShare, KeptBack, Paused, SharingState};
@@ -17,14 +23,15 @@ pub struct Line<'a> {
     pub terms: TakeTerms,
     /// The tokens that must stay in the store to cover other regions' debts.
     pub owed: Tokens,
-    /// The tokens in the pool that can pay a debt which an unconditional charge leaves.
+    /// The tokens in the pool that can pay any debt that an unconditional charge leaves in the store.
     pub in_pool: Tokens,
     /// The usage that the store counted before it lost its data, and that a refund may still take back.
     pub lost_usage: i64,
-    /// The part of a refund that exceeds the usage behind it, and would fit only because the reserve was
-    /// lost. It is not sent to the store.
+    /// After a data loss: the amount by which a refund exceeds the bucket's usage. It would fit only because
+    /// the lost reserve counts as spent, so it is not sent to the store.
     pub excess_refund: Tokens,
-    /// The bucket's entry in the demand table, if it has one.
+    /// The record through which the bucket's demand reaches the task that asks for leases. `None` if the
+    /// bucket is not tracked.
     pub demand: Option<Arc<BucketDemand>>,
     pub waited: Waited,
     /// The line's sharing state, if its bucket is paused, or has `yield` or `fair_by`.
@@ -34,18 +41,19 @@ pub struct Line<'a> {
     is_paid: bool,
 }
 
-/// How the store is asked for a charge. Every exception to the plain rules is a change of terms.
+/// The terms on which the store is asked for a charge: which tokens it may use, and whether it must fit.
+/// Every exception to the usual rules is a change of terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TakeTerms {
     pub source: TokenSource,
-    /// Set if the request may pass although this charge does not fit.
+    /// Set if the request may pass although this charge does not fit. The value is the reason.
     pub waiver: Option<Fallback>,
 }
 
 /// Where a charge finds its tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TokenSource {
-    /// In the region's bucket, above its overdraft.
+    /// In the region's bucket, without using its overdraft.
     #[default]
     Own,
     /// In the region's bucket, and in this much of its overdraft.
@@ -53,12 +61,12 @@ pub enum TokenSource {
     /// In the region's bucket, which may go into debt by `up_to`. A negative amount means that the bucket
     /// must keep enough to cover the pool's debt.
     Owing { up_to: Tokens, why: Fallback },
-    /// In a second bucket with the whole limit, while the region decides a token bucket alone. Permits
-    /// stay in their own bucket, with the whole limit as its allowance.
+    /// In a second bucket in the store that has the whole limit, while the region decides a token bucket
+    /// without the pool. Permits stay in their usual bucket, which then allows the whole limit.
     LocalBucket,
 }
 
-/// Why a charge has other terms than the plain ones.
+/// The exception under which a charge gets relaxed terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
     /// The charge only asks whether the tenant is in debt, and the pool's tokens may cover a debt of the
@@ -70,7 +78,8 @@ pub enum Fallback {
     Recovery,
     /// A shadow policy does not wait for the lease that would have come.
     Shadow,
-    /// A shadow policy would have got no lease, but the request is billed and must leave the balance.
+    /// A shadow policy would have got no lease, but the request is billed, so its cost must come off the
+    /// balance.
     Billing,
     /// Another of the request's limits with `quota_mode` has room.
     Gateway,
@@ -81,35 +90,37 @@ pub enum Fallback {
 pub enum Waited {
     #[default]
     Not,
-    /// The time was too short for the pool's answer.
+    /// The request could not wait long enough for the pool's answer.
     TooBriefly,
-    /// The pool has answered, and has brought too little.
+    /// The pool has answered, but has granted too few tokens.
     InVain,
-    /// The tenant's other requests took what came, or wait for all that can come.
+    /// The tenant's other requests took the leased tokens, or already wait for all that can be leased.
     Outbid,
 }
 
-/// The store's answer to one charge, in the same form for every kind.
+/// The store's answer to one charge, in the same form for every kind of limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StoreAnswer {
-    /// Whether the charge fitted, regardless of the others.
+    /// Whether this charge fitted, regardless of the request's other charges.
     pub fits: bool,
-    /// What the store holds afterwards.
+    /// The tokens in the store's bucket after the call.
     pub level: Tokens,
-    /// A bucket's refill and capacity, with its lease.
+    /// The bucket's refill rate, including its lease. `cap` is its capacity, also including the lease.
     pub rate: Rate,
     pub cap: Tokens,
-    /// The part of a refund that found no room.
+    /// The part of a refund that was dropped because the bucket was full.
     pub overflow: Tokens,
-    /// The part of an unconditional charge that exceeded the largest debt.
+    /// The part of an unconditional charge that was forgiven, because it exceeded the largest debt allowed.
     pub written_off: Tokens,
-    /// See [`TakenCharge::withheld`](quorate_store::TakenCharge::withheld).
+    /// If the charge did not fit: the unspent tokens that were lost with the store's data. See
+    /// [`TakenCharge::withheld`](quorate_store::TakenCharge::withheld).
     pub withheld: Tokens,
-    /// For slots and counts: the time until the next one frees, or zero.
+    /// For sliding and concurrency limits: the time until the next slot or permit becomes free, or zero.
     pub next_free: Micros,
-    /// For slots and counts that did not fit: the time until they do, if that needs no further lease.
+    /// For a sliding or concurrency limit that denied: the time until the cost fits, if that needs no further
+    /// lease.
     pub until_fits: Option<Micros>,
-    /// For slots that need a further lease: the time until all have freed.
+    /// For a sliding limit that needs a further lease: the time until all its occupied slots are free.
     pub until_empty: Option<Micros>,
     /// The permits in use.
     pub in_use: Tokens,
@@ -118,6 +129,7 @@ pub struct StoreAnswer {
 }
 
 impl TakeTerms {
+    /// Terms that let the bucket go into debt by `up_to`.
     pub fn owing(up_to: Tokens, why: Fallback) -> Self {
         Self { source: TokenSource::Owing { up_to, why }, waiver: None }
     }
@@ -213,7 +225,8 @@ impl<'a> Line<'a> {
                 until_empty: Some(got.slots.until_empty).filter(|time| time.is_positive()),
                 ..StoreAnswer::default()
             },
-            // The store's allowance included the debt that the line may make, so subtract that again.
+            // The limit that the store was given included the debt that the line may make, so subtract that
+            // debt again.
             ChargeOutcome::Count(got) => StoreAnswer {
                 fits: got.fits,
                 level: Tokens::whole(got.remaining.saturating_add(self.must_leave().floor().min(0))),
@@ -256,6 +269,7 @@ impl<'a> Line<'a> {
         !self.fits() && self.is_enforced()
     }
 
+    /// Whether the request is denied if this line does not fit.
     pub fn is_enforced(&self) -> bool {
         !self.policy.policy.shadow
             && self.rule != ChargeRule::Reported
@@ -268,7 +282,7 @@ impl<'a> Line<'a> {
         self.policy.pooled && self.is_limited() && self.terms.source != TokenSource::LocalBucket
     }
 
-    /// Whether an unconditional charge is still outstanding.
+    /// Whether the cost must be charged even if it does not fit, and the store has not taken it yet.
     pub fn charges_always(&self) -> bool {
         self.rule != ChargeRule::Fitting && !self.is_paid
     }
@@ -294,7 +308,8 @@ impl<'a> Line<'a> {
         if has_any { self.share().overdraft } else { Tokens::ZERO }
     }
 
-    /// The level that must remain after the charge, apart from an [`Overdraw`] and what is kept back.
+    /// The level that must remain in the store's bucket after the charge. This ignores any [`Overdraw`], and
+    /// the tokens to leave for other classes and tenants.
     pub fn must_leave(&self) -> Tokens {
         match self.terms.source {
             TokenSource::Owing { up_to, .. } if up_to != Tokens::ZERO => self.overdraft() - up_to,
@@ -322,8 +337,8 @@ impl<'a> Line<'a> {
         if let SharingState::Paused(pause) = self.sharing_state.as_deref()? { Some(*pause) } else { None }
     }
 
-    /// On a paused sliding limit: the cost of the caller's retry. Only the store knows when that cost fits,
-    /// so the store is asked whether it could leave that much. That takes nothing.
+    /// On a paused sliding limit: the cost of the caller's retry. Only the store knows when that cost will
+    /// fit. So the store is sent a zero-cost charge that must leave this many tokens.
     pub fn cost_of_retry(&self) -> Option<Tokens> {
         let (pause, is_counted) =
             (self.paused()?, matches!(self.kind, ChargeKind::Slots | ChargeKind::Count(..)));
@@ -332,7 +347,8 @@ impl<'a> Line<'a> {
         (is_counted && is_dropped && !self.is_permits()).then_some(pause.cost)
     }
 
-    /// What the charge must leave for other classes and tenants.
+    /// The tokens that the charge must leave for other priority classes and tenants, under `yield` or
+    /// `fair_by`.
     pub fn kept_back(&self) -> Option<&KeptBack> {
         self.fair_share()?.kept_back.as_ref()
     }
@@ -344,7 +360,8 @@ impl<'a> Line<'a> {
         self.kept_back().map_or(Tokens::ZERO, in_store)
     }
 
-    /// The most debt that an outstanding unconditional charge may leave.
+    /// The largest debt that an unconditional charge may leave. `None` unless the store has yet to take such
+    /// a charge.
     pub fn debt_max(&self) -> Option<Tokens> {
         if !self.charges_always() {
             return None;
@@ -377,7 +394,7 @@ impl<'a> Line<'a> {
     }
 
     /// Whether any lease could make this line fit. A sliding limit cannot add its overdraft to a lease, since
-    /// slots are claimed for the whole cost.
+    /// the lease must cover the whole cost.
     pub fn may_lease(&self) -> bool {
         let unusable_overdraft = if self.slides() { self.share().overdraft } else { Tokens::ZERO };
         self.cost_to_judge() <= (self.max_level() - unusable_overdraft).min(self.ceiling())

@@ -1,5 +1,10 @@
 //! Reads what the region knows of a bucket beyond its store: the pool, other regions' debts, and faults.
 //!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. The *member* is the region's Raft node, and *replicas*
+//! are the region's other daemons. The *reach* is the tokens that the region could get from the pool and from
+//! other regions.
+//!
 //! Every verdict and every wait goes by one [`View`], which is filled here once for each answer of the
 //! store.
 
@@ -20,12 +25,14 @@ use tokio::time::Instant;
 
 /// The longest time for which a cached copy of the pool's level is used.
 pub const LEVEL_AGE_MAX: Micros = Micros::millis(100);
-/// A replica waits for a long quota's level only if its copy is this old.
+/// For a quota whose window lasts over a minute, a replica waits for the pool's level only if its copy is
+/// older than this.
 pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
-/// The longest wait for a local pool that is applying an entry.
+/// The longest wait to read a member's pool while a Raft entry is being applied to it.
 const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
-/// The cheap view for a plainly admitted request, which uses a recent copy of the pool's level.
+/// A partial view for a request that the store has admitted at once. It uses a cached copy of the pool's
+/// level.
 pub fn cached_view(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let mut view = base_view(core, line, now);
     if line.is_pooled() && line.stored().is_some() && !view.is_blocked {
@@ -62,10 +69,10 @@ fn with_usage(core: &Core, line: &Line<'_>, mut view: View) -> View {
     view
 }
 
-/// Whether a [`cached_view`] will not do for a line that the store has admitted.
+/// Whether a line of an admitted request needs the full view, and not just a [`cached_view`].
 pub fn needs_full_view(core: &Core, line: &Line<'_>) -> bool {
-    // A balance must be exact. Callers read one with a check without a cost, and read a prepaid balance with
-    // any check.
+    // A balance that the caller reads must be exact. Any zero-cost check reads a balance, and so does every
+    // check of prepaid credit.
     let reads_balance = || {
         !line.whole_cost().is_positive()
             || line.policy.policy.is_prepaid() && core.pool().is_blocked(line.demand.as_deref())
@@ -94,7 +101,7 @@ fn view_in_order(core: &Core, line: &Line<'_>, order: &Order<'_>) -> View {
     View { has_other_limits: order.lines.len() > 1, ..view_of(core, line, order.now) }
 }
 
-/// The full view of a line that the store has answered at time `now` of its clock.
+/// The full view of a line. `now` is the time of the store's answer, on the store's clock.
 pub fn view_of(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (pool, faults, policy) = (core.pool(), core.faults(), &*line.policy);
     let time = line.window().and_then(|_| core.time().now());
@@ -141,8 +148,9 @@ fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
     });
 }
 
-/// Whether the daemon knows of a later [move of capacity](quorate_quota::bucket::CapacityMoves) than the
-/// line's policy does. A replica goes by its newest policies, since its readings of the pool follow those.
+/// Whether capacity has [moved between reserve and pool](quorate_quota::bucket::CapacityMoves) since the
+/// line's policy was loaded. A replica compares with its newest policies, since its readings of the pool
+/// follow those.
 fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());
     line.policy.differs_in_moves(|| match pool.is_replica() {
@@ -151,7 +159,8 @@ fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
     })
 }
 
-/// See [`View::split_share`].
+/// For a pooled quota that has changed to `split`: the region's share of the next window. See
+/// [`View::split_share`].
 fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
     let shared = line.policy.shared;
     let start = line.window().filter(|_| !shared.pooled)?.end;
@@ -188,8 +197,8 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     }
 }
 
-/// Reads the views again where a brief wait brings what they lack: on a member whose pool was busy, or on a
-/// replica whose reading from its member is old.
+/// Waits briefly and reads again the views that are incomplete or stale. That happens on a member whose pool
+/// was busy, and on a replica whose last reading from its member is old.
 pub async fn refresh_stale_views(
     core: &Core,
     order: &Order<'_>,
@@ -220,8 +229,8 @@ pub async fn refresh_stale_views(
     }
 }
 
-/// The plans whose quotas and credit a replica must ask about together. A repayment moves tokens between
-/// them, so readings from two moments may show those tokens in neither.
+/// The groups of quotas and their prepaid credit that a replica must read again together. The pool moves
+/// tokens between a quota and its credit, so readings from two moments may show those tokens in neither.
 fn stale_plans(core: &Core, order: &Order<'_>, views: &[View]) -> SmallVec<[Payers; 1]> {
     let Some(pool) = core.pool().remote() else { return SmallVec::new() };
     let mut plans = order.with_credit();
@@ -262,9 +271,9 @@ pub async fn current_reach(core: &Core, policy: u32, bucket: BucketId) -> Option
     }
 }
 
-/// On a replica, waits briefly for recent copies of the pool's levels that matter for these lines: those that
-/// decide whether a debt denies or a floor is kept, and those of long quotas, whose `remaining` callers rely
-/// on.
+/// On a replica, waits briefly for recent copies of the pool's levels that these lines depend on. A level
+/// matters if it decides whether a debt denies, or whether enough is left for other classes and tenants. It
+/// also matters for a quota with a long window, whose `remaining` callers rely on.
 pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     let Some(pool) = core.pool().remote() else { return };
     let mut all = Vec::new();
@@ -286,8 +295,8 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
     }
 }
 
-/// Whether the line's floor exceeds the region's reserve, so that the pool's tokens must make up a part of
-/// it.
+/// Whether the tokens that the line must leave for other classes and tenants exceed the region's reserve, so
+/// that some of them must be in the pool.
 fn has_floor_in_pool(line: &Line<'_>) -> bool {
     let floor = line
         .fair_share()
@@ -296,7 +305,7 @@ fn has_floor_in_pool(line: &Line<'_>) -> bool {
     floor.is_some_and(|floor| floor.tokens(line.size(), line.cost()) > line.policy.share.burst)
 }
 
-/// See [`Line::owed`]. `None` if no other region has a debt.
+/// The debt of other regions on the line's bucket, for [`Line::owed`]. `None` if they have none.
 pub fn owed(core: &Core, line: &Line<'_>) -> Option<Tokens> {
     core.pool()
         .debts()
@@ -318,8 +327,8 @@ pub fn obtainable(core: &Core, line: &Line<'_>) -> Tokens {
     }
     let level = recent_copy(core, line, demand).map(|copy| copy.level);
     let level = level.or(guess).unwrap_or(line.policy.pool_capacity) - line.standing;
-    // A lowered quota can leave the pool below zero. That counts only where one region serves, since other
-    // regions would pay it first.
+    // A lowered quota can leave the pool below zero. That deficit counts only where one region serves. With
+    // several regions, the others would pay it first.
     (if line.policy.is_sole && line.standing == Tokens::ZERO { level } else { level.or_zero() }) + incoming
 }
 

@@ -1,5 +1,10 @@
 //! Passes on to the pool what the caller of an [open estimate](quorate_quota::estimates) reports: its cost so
-//! far, or its true cost once the store no longer has the receipt. The pool books that.
+//! far, or its actual cost once the store no longer has the receipt. Each report travels as a usage count in
+//! the store, and the pool applies it.
+//!
+//! An *open estimate* is a charge that counts against its limits, but is not billed until it is settled. A
+//! *receipt* is the store's record of a request id, by which it recognizes a retry or a settlement. The
+//! *store* is the region's Redis, or its in-memory substitute.
 
 use super::policy::active::ActivePolicies;
 use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, paid_parts, shares_cost};
@@ -17,7 +22,8 @@ use quorate_quota::usage::REPORT_WITHIN;
 use quorate_quota::verdict::Verdict;
 use quorate_store::{Store, Take, UsageCharge, UsageRefund};
 
-/// The time since the check of an open estimate. `None` for any other receipt.
+/// For the receipt of an open estimate: the time since its request was admitted. `None` for any other
+/// receipt.
 ///
 /// # Errors
 /// The daemon does not know the time or its policies yet.
@@ -26,8 +32,8 @@ pub fn age(core: &Core, receipt: &Receipt) -> Result<Option<Micros>, SettleError
     receipt.is_open.then(|| Ok(now()? - receipt.windows_at)).transpose()
 }
 
-/// Records the caller's sign of life for an open estimate, with the cost `so_far`. Returns for how long the
-/// estimate stays open.
+/// Extends the life of an open estimate, and records its cost `so_far`. Returns for how long the estimate
+/// stays open.
 ///
 /// # Errors
 /// See [`SettleError`].
@@ -69,9 +75,9 @@ pub async fn settle(
     Ok(Settlement { is_settled, verdict, unknown_costs })
 }
 
-/// The `reported` cost for each limit of a `receipt`. In a settlement (`is_final`), a cost that is left out
-/// keeps its estimate. In a progress report it counts as 0, except for the plain cost of a request that also
-/// had named costs.
+/// The `reported` cost for each limit of a `receipt`. In a settlement (`is_final`), a cost that the caller
+/// leaves out keeps its estimate. In a progress report such a cost counts as 0. The exception is the unnamed
+/// cost of a request that also had named costs, which keeps its estimate.
 fn costs(
     active: &ActivePolicies,
     receipt: &Receipt,
@@ -117,8 +123,8 @@ async fn send(store: &impl Store, active: &ActivePolicies, count: Counter) -> Re
     store.take(take).await.map(drop).map_err(|_| SettleError::Unavailable)
 }
 
-/// Applies a `booking` of the pool to the buckets that have no pool, by adding its changes to the backlog for
-/// the store.
+/// Applies the pool's correction of an open estimate (`booking`) to the buckets that have no pool. The
+/// changes are queued for the store.
 pub fn follow_booking(core: &Core, booking: &EstimateBooking) {
     let active = core.active();
     let cost = |BookedChange { payer, name, tokens, .. }: &BookedChange| {

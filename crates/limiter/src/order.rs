@@ -1,4 +1,10 @@
-//! The lines of one request, which the store takes together or not at all.
+//! An *order* is one request inside the limiter. It has one *line* for each limit that the request matches,
+//! and the store charges all lines or none.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *receipt* is the store's record of a
+//! request id, by which it recognizes a retry or a settlement. An *open estimate* is a charge that counts
+//! against its limits, but is not billed until it is settled. A *plan* is the quotas whose `then` names one
+//! prepaid credit, which pays once they are used up.
 
 use super::charge::{ChargeRule, LineCharge};
 use super::line::Line;
@@ -10,6 +16,7 @@ use smallvec::SmallVec;
 use std::ops::{Range, RangeInclusive};
 use thin_vec::ThinVec;
 
+/// One request inside the limiter: its lines, and the store's last answer.
 pub struct Order<'a> {
     /// One line for each limit, in the order of the verdict's limits.
     pub lines: Vec<Line<'a>>,
@@ -23,8 +30,9 @@ pub struct Order<'a> {
     /// The store's usage counts: one for each line with a counter, followed by the counts of what credit has
     /// paid.
     pub used: ThinVec<i64>,
-    /// Marks the order's sliding limits as in use in the store, so that the local buckets do not serve them.
-    /// It is dropped when the store fails or the order ends.
+    /// Marks the order's sliding limits as in use in the store, so that the in-memory buckets of
+    /// `on_store_failure: local` do not hand out the same tokens. It is dropped when the store fails or the
+    /// order ends.
     pub in_flight: Option<Box<InFlightGuard>>,
     /// Whether any line has a [fair share](Line::fair_share).
     pub has_fair_shares: bool,
@@ -34,24 +42,26 @@ pub struct Order<'a> {
     pub is_all_matched: bool,
 }
 
-/// What an order does with its receipt, and with its open estimate. It dereferences to the receipt's step.
+/// The store operations on an order's receipt and on its open estimate. It dereferences to the operation on
+/// the receipt.
 #[derive(Clone, Debug)]
 pub struct OrderStep {
     pub receipt: ReceiptStep,
     pub estimate: Option<EstimateStep>,
 }
 
+/// What an order does with its open estimate.
 #[derive(Clone, Debug)]
 pub enum EstimateStep {
     /// Opens an estimate. The value is the caller's id of the request, which may be empty.
     Open(Box<str>),
-    /// Closes the estimate. While the store is down, the value is a usage count that tells the pool the true
-    /// cost, in case the receipt is lost.
+    /// Closes the estimate. While the store is down, the value is a usage count that tells the pool the
+    /// actual cost, in case the store loses the receipt.
     Close(Option<Box<Counter>>),
 }
 
 impl OrderStep {
-    /// The step of an order without an open estimate.
+    /// An operation on only a receipt, for an order without an open estimate.
     pub fn of(receipt: ReceiptStep) -> Box<Self> {
         Box::new(Self { receipt, estimate: None })
     }
@@ -65,6 +75,7 @@ impl std::ops::Deref for OrderStep {
     }
 }
 
+/// The result of an order's last attempt in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderOutcome {
     /// The store has not been called. If no line has a limit, it need not be.
@@ -77,7 +88,7 @@ pub enum OrderOutcome {
     StoreDown(StoreError),
 }
 
-/// The lines that share one cost: the quotas of a *plan*, and then the credit that they name in `then`.
+/// The indices of the lines that share one cost: a plan's quotas from `first` on, and then their credit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payers {
     pub first: usize,
@@ -132,7 +143,8 @@ impl<'a> Order<'a> {
         self.lines.iter().any(|line| line.is_stored())
     }
 
-    /// Each credit with the quotas that it pays for.
+    /// The line indices of each prepaid credit in the order, together with those of the quotas that it pays
+    /// for.
     pub fn with_credit(&self) -> SmallVec<[Payers; 1]> {
         let is_quota = |line: &&Line<'_>| line.portion.is_some() && !line.is_credit();
         let payers = |credit: usize| Payers {
@@ -142,7 +154,8 @@ impl<'a> Order<'a> {
         (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(payers).collect()
     }
 
-    /// The plans whose credit [backs](super::charge::Portion::backs_plan) their quotas.
+    /// The plans whose credit [will pay any debt](super::charge::Portion::backs_plan) that this order leaves
+    /// on their quotas.
     pub fn backed_plans(&self) -> impl Iterator<Item = Payers> {
         self.with_credit().into_iter().filter(|payers| self.lines[payers.credit].backs_plan())
     }
@@ -172,7 +185,7 @@ impl<'a> Order<'a> {
     /// Records the store's answer in the order and in each line.
     pub fn note(&mut self, taken: Taken) {
         debug_assert_eq!(self.limited().count(), taken.outcomes.len());
-        // Without its receipt, a settlement has changed nothing.
+        // A settlement changes nothing if the store does not have its receipt.
         let note =
             if taken.receipt == Some(ReceiptOutcome::Absent) { Line::note_reading } else { Line::note };
         self.limited_mut().zip(&taken.outcomes).for_each(|(line, outcome)| note(line, Some(outcome)));
@@ -206,12 +219,14 @@ impl<'a> Order<'a> {
         self.lines.iter().any(|line| line.rule == ChargeRule::Reported)
     }
 
-    /// Whether a report or a settlement is complete once it is deferred. Otherwise its caller must repeat it.
+    /// Whether a usage report or a settlement is fully handled by queueing it until the store is back.
+    /// Otherwise its caller must send it again.
     pub fn completes_in_backlog(&self) -> bool {
         self.lines.iter().any(|line| line.is_deferrable()) && self.is_served_without_store()
     }
 
-    /// Whether the request passes without the store, and some of it is counted afterwards.
+    /// Whether the request passes while the store is down, and at least one of its limits is charged
+    /// afterwards (`allow_and_count`).
     pub fn is_served_without_store(&self) -> bool {
         let is_open =
             |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();

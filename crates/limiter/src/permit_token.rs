@@ -1,7 +1,8 @@
-//! The token of a permit handle: everything that the region needs to find the permits again, in hex.
+//! The token that a caller gets for its permits (slots of a concurrency limit). It holds, in hex, everything
+//! that the region needs to renew or release them.
 //!
-//! The token needs no signature. Its id is 128 random bits, and an id that the store does not hold gets
-//! no more than an acquisition would.
+//! The token needs no signature. Its id is 128 random bits, and a forged id gains nothing that acquiring a
+//! permit would not.
 
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::BucketId;
@@ -24,21 +25,23 @@ pub(super) struct HandleToken {
     pub(super) id: PermitId,
     pub(super) region: RegionName,
     pub(super) entries: Vec<BucketPermits>,
-    /// Whether `allow_and_count` has issued the permits without the store, which may never have heard of
-    /// them.
+    /// Whether the permits were issued under `allow_and_count` while the store was down. The store may then
+    /// never have heard of them.
     pub(super) is_uncounted: bool,
 }
 
 /// A handle's permits in one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BucketPermits {
+    /// The index of the limit among those that the request matched.
     pub(super) ordinal: u8,
     pub(super) policy: u32,
     pub(super) bucket: BucketId,
     pub(super) cost: Tokens,
 }
 
-/// The permit id of a handle's entry. Each entry has its own, because two entries may share a bucket.
+/// The id under which the store holds the permits for a handle's limit number `ordinal`. Each limit gets its
+/// own id, because two may share a bucket.
 pub(super) fn entry_id(mut id: PermitId, ordinal: u8) -> PermitId {
     id.0[15] ^= ordinal;
     id

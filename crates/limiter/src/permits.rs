@@ -1,4 +1,7 @@
-//! Permit handles: issues, renews and releases the permits of `concurrent` limits.
+//! Issues, renews and releases *permits*, the slots of `concurrent` limits. A *handle* is a caller's token
+//! for all permits of one request.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute.
 
 pub use super::calls::{PermitError, PermitHandle};
 
@@ -22,8 +25,8 @@ use quorate_store::{Charge, ChargeOutcome, CountCharge, Store, StoreError, Take,
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A renewal waits for this many lease requests: one that was under way, its own, and another region's
-/// return.
+/// A renewal waits for at most this many lease requests: one that was already in flight, its own, and one
+/// after another region has returned permits.
 const LEASE_WAITS_MAX: usize = 3;
 
 /// The handle for the permits that an allowed request has acquired under `id`.
@@ -105,8 +108,8 @@ pub(super) async fn renew<S: Store>(core: &Core, store: &S, token: &str) -> Resu
     Ok(expires)
 }
 
-/// The updates that acquire again the permits which the store lacks through no fault of their holder. Empty
-/// if the handle has ended anyway.
+/// The updates that acquire again those permits that the store lacks because of an outage or a data loss.
+/// Empty if the handle has ended anyway.
 fn to_acquire_again(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Vec<PermitUpdate> {
     let unknown = answered(updates, results).filter(|(_, result)| !result.fits && result.wait.is_none());
     let again = |(update, _): (&PermitUpdate, CountOutcome)| {
@@ -126,7 +129,8 @@ fn lacking_lease(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> 
     enforced().all(|(_, result)| result.wait.is_some()).then_some((update.policy, update.charge.bucket))
 }
 
-/// How long a renewal may wait for leases. Its holder needs most of the time that the permits have left.
+/// How long a renewal may wait for leases: at most a quarter of the permits' remaining lifetime, since their
+/// holder needs the rest.
 fn lease_wait_max(core: &Core, updates: &[PermitUpdate], results: &[Option<CountOutcome>]) -> Micros {
     let refused =
         answered(updates, results).filter(|(update, _)| update.has_lease() && !core.link().is_cut_off());
@@ -149,7 +153,8 @@ pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Re
     for update in &mut updates {
         // Release the permits that exist, even if others of the handle are gone.
         update.charge.enforce = false;
-        // An unsent update that these permits are held may be on its way, from this daemon or another.
+        // After an outage, a queued update that marks these permits as held may still reach the store, from
+        // this daemon or another. So queue the release too.
         if update.may_be_unknown || core.unsent_permits().contains(&update.key()) {
             update.note(core);
             update.may_be_unknown = true;
@@ -162,6 +167,7 @@ pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Re
     if gone { Err(PermitError::Unknown) } else { Ok(()) }
 }
 
+/// Pairs each update with the store's result, and skips the updates that have none.
 fn answered<'c>(
     updates: &'c [PermitUpdate],
     results: &'c [Option<CountOutcome>],
@@ -177,7 +183,8 @@ fn decode(core: &Core, token: &str) -> Result<HandleToken, PermitError> {
     Ok(token)
 }
 
-/// One update per entry whose policy still limits permits. The other entries need no permit.
+/// One update for each of the handle's buckets whose policy is still a concurrency limit. The others need no
+/// permit.
 fn updates_of(
     core: &Core,
     store: &impl Store,
@@ -222,8 +229,8 @@ fn updates_of(
     Ok(token.entries.iter().filter_map(update).collect())
 }
 
-/// Sends the updates to the store, and returns the outcome of each. During an outage, those that pass without
-/// the store have none.
+/// Sends the updates to the store, and returns the outcome of each. While the store is down, the outcome is
+/// `None` for an update that `on_store_failure` lets pass.
 async fn send<S: Store>(
     core: &Core,
     store: &S,
@@ -249,7 +256,7 @@ async fn send<S: Store>(
     let mut local = taken.iter().flat_map(counts);
     let mut results = Vec::with_capacity(updates.len());
     for update in updates {
-        // Permits that the local buckets do not hold may be in the store, so their state is unknown.
+        // If the in-memory buckets do not hold these permits, the store still may. So their state is unknown.
         let result = is_local(&update).then(|| local.next().filter(|result| update.shadow || result.fits));
         results.push(result.map(|result| result.ok_or(PermitError::Unavailable)).transpose()?);
     }
@@ -308,6 +315,7 @@ struct PermitUpdate {
     on_store_failure: OnStoreFailure,
     wait: Micros,
     is_pooled: bool,
+    /// The whole limit, which applies when the region issues permits without a lease.
     allowance_alone: Allowance,
     /// Whether the store may lack these permits although they are held, and the policy lets them be acquired
     /// again.
@@ -324,8 +332,8 @@ impl PermitUpdate {
         matches!(self.charge.action, CountAction::Release(_))
     }
 
-    /// Whether a store that has missed the update must hear of it. A permit that stayed there after its
-    /// release would deny others.
+    /// Whether the update must be sent again after an outage of the store. Releases are included, because a
+    /// released permit that stayed in the store would deny other callers.
     fn is_owed_to_store(&self) -> bool {
         self.on_store_failure == OnStoreFailure::AllowAndCount
             || self.on_store_failure.allows() && self.is_release()

@@ -1,4 +1,4 @@
-//! The policies and customers in force, and the time that selects their windows.
+//! The policies and customers in force, and the cluster time that selects a quota's window.
 
 pub mod active;
 mod changes;

@@ -1,7 +1,14 @@
-//! Receipts as callers hold them.
+//! The *receipt* that a caller gets with an admitted request, and its encoding. The caller sends it back to
+//! *settle* the request: to replace the estimated cost with the actual one.
 //!
-//! A receipt lists the charges. The store knows only its id, and lets it settle once. A checksum ties the
-//! charges to the id. It needs no signature: a forged one could do no more than a report.
+//! The *store* is the region's Redis, or its in-memory substitute. A *plan* is the quotas whose `then` names
+//! one prepaid credit, which pays once they are used up. An *open estimate* is a charge that counts against
+//! its limits, but is not billed until it is settled.
+//!
+//! A receipt lists what each limit was charged. The store knows only the receipt's id, and lets it be settled
+//! once. A checksum ties the charges to the id. A receipt needs no signature, since a forged one could do no
+//! more than a usage report. In the encoding, extra data travels as pseudo-estimates with reserved policy
+//! ids.
 
 use super::calls::Costs;
 use super::policy::active::ActivePolicies;
@@ -22,35 +29,41 @@ use std::sync::Arc;
 
 /// The first byte of an encoded receipt.
 const VERSION: u8 = 1;
-/// The reserved policy id of the first entry among the encoded estimates, which holds the checksum.
+/// The reserved policy id of the first pseudo-estimate in an encoded receipt, which holds the checksum.
 const CHECKSUM_POLICY: u32 = u32::MAX - 1;
-/// The reserved policy id of an entry that holds the `window_start` of the estimate before it, in seconds as
-/// its cost.
+/// The reserved policy id of a pseudo-estimate whose `cost` is the `window_start` of the preceding estimate,
+/// in seconds.
 const WINDOW_POLICY: u32 = u32::MAX - 2;
-/// The reserved policy id of the entry after the estimates that holds the receipt's home.
+/// The reserved policy id of a pseudo-estimate that names the customer on whose Redis Cluster shard the
+/// receipt is stored. It follows the estimates.
 const HOME_POLICY: u32 = u32::MAX - 3;
-/// An entry with this reserved policy id says that the estimate before it is [credit](EstimateRole::Credit),
-/// and the one before that its last quota. Its cost is the size of that quota.
+/// The reserved policy id of a pseudo-estimate that marks the preceding estimate as
+/// [credit](EstimateRole::Credit), and the one before that as the credit's last quota. Its `cost` is that
+/// quota's size.
 const CREDIT_POLICY: u32 = u32::MAX - 4;
-/// An entry with this reserved policy id says that the estimate before it is a further
-/// [quota](EstimateRole::Quota) of the next credit. Its cost is that quota's size.
+/// The reserved policy id of a pseudo-estimate that marks the preceding estimate as a
+/// [quota](EstimateRole::Quota) of the next credit, other than its last. Its `cost` is that quota's size.
 const QUOTA_POLICY: u32 = u32::MAX - 5;
-/// An entry with this reserved policy id says that the receipt [is open](Receipt::is_open).
+/// The reserved policy id of a pseudo-estimate that marks the receipt as that of an [open
+/// estimate](Receipt::is_open).
 const OPEN_POLICY: u32 = u32::MAX - 6;
-/// The reserved policy id of an entry that holds the `price` of the estimate before it, as its cost.
+/// The reserved policy id of a pseudo-estimate whose `cost` is the `price` of the preceding estimate.
 const PRICE_POLICY: u32 = u32::MAX - 7;
 
+/// A decoded receipt: what an admitted request was charged, and in which region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
     pub(super) id: ReceiptId,
+    /// The customer on whose Redis Cluster shard the store keeps the receipt's id.
     #[serde(skip)]
     pub(super) home: ReceiptHome,
-    /// Whether this is the receipt of an [open estimate](quorate_quota::estimates). Its check was then at
-    /// `windows_at`.
+    /// Whether this is the receipt of an [open estimate](quorate_quota::estimates). If so, `windows_at` is
+    /// the time of its request.
     #[serde(skip)]
     pub(super) is_open: bool,
     pub(super) region: RegionName,
-    /// See [`ReceiptStep::windows_at`](quorate_store::ReceiptStep::windows_at).
+    /// A cluster time within the quota windows that the request was charged to. See
+    /// [`ReceiptStep::windows_at`](quorate_store::ReceiptStep::windows_at).
     pub(super) windows_at: Micros,
     pub(super) estimates: Vec<Estimate>,
 }
@@ -71,31 +84,32 @@ pub(super) struct Estimate {
     pub(super) is_only_counted: bool,
     #[serde(skip)]
     pub(super) role: EstimateRole,
-    /// The start of the customer's window, if that began before `windows_at`. The window may also have ended
-    /// before that time, since a customer's restart is dated to a whole second and takes a while to reach the
-    /// region.
+    /// The start of the customer's window, if that began before `windows_at`. The window may even have ended
+    /// before `windows_at`. That happens when a customer's subscription is restarted, since the restart is
+    /// dated to a whole second and takes a while to reach the region.
     #[serde(skip)]
     pub(super) window_start: Option<Micros>,
-    /// The entry of the policy's `prices` that the request met. It multiplies the true cost too.
+    /// The multiplier from the policy's `prices` that applied to the request. It multiplies the actual cost
+    /// too.
     #[serde(skip)]
     pub(super) price: Option<u32>,
 }
 
-/// Whether an estimate shares its cost with others.
+/// Whether an estimate stands alone, or is a quota's or a credit's part of one cost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum EstimateRole {
     #[default]
     Alone,
     /// The estimate is a quota's part of a cost, and the next credit in the list has paid the rest. The
-    /// quota's `size` identifies the count of that advance. Receipts of 0.6.0 have size 0.
+    /// quota's `size` is part of the id of the counter for that payment. Receipts of 0.6.0 have size 0.
     Quota {
         size: i64,
     },
     Credit,
 }
 
-/// Makes a quota without its credit, or a credit without a quota, an estimate of its own. Call this after
-/// some `estimates` were dropped.
+/// Resets the role to `Alone` for each quota whose credit is missing, and each credit whose quotas are
+/// missing. Call this after some `estimates` were dropped.
 pub(super) fn repair_roles(estimates: &mut [Estimate]) {
     for shared in estimates.chunk_by_mut(shares_cost) {
         if shared.len() == 1 || shared.last().is_some_and(|last| last.role != EstimateRole::Credit) {
@@ -109,7 +123,7 @@ pub(super) fn shares_cost(estimate: &Estimate, next: &Estimate) -> bool {
     matches!(estimate.role, EstimateRole::Quota { .. }) && next.role != EstimateRole::Alone
 }
 
-/// What a request really cost. An estimate stays unless this replaces it.
+/// What a request really cost. An estimate for which this gives no cost is left as it is.
 #[derive(Clone, Copy, Debug)]
 pub struct ActualCosts<'a> {
     pub cost: Option<i64>,
@@ -124,7 +138,8 @@ impl ActualCosts<'_> {
     }
 }
 
-/// What the plan and what the credit have paid, of the one cost that the `shared` estimates divide.
+/// The tokens that the plan has paid and those that the credit has paid, given the `shared` estimates of one
+/// cost.
 pub(super) fn paid_parts(shared: &[Estimate]) -> [i64; 2] {
     let credit = shared.last().filter(|last| last.role == EstimateRole::Credit);
     [shared.first(), credit].map(|estimate| estimate.map_or(0, |estimate| estimate.cost))
@@ -247,8 +262,8 @@ impl Receipt {
         }
     }
 
-    /// Refuses `actual` costs that seem to miss their estimate by mistake, which would then be billed. A
-    /// receipt is settled only once, so the caller could not correct that.
+    /// Refuses `actual` costs whose names seem mistaken, so that they would replace no estimate. The estimate
+    /// would then be billed, and the caller could not correct that, since a receipt is settled only once.
     pub(super) fn check(&self, active: &ActivePolicies, actual: ActualCosts<'_>) -> Result<(), SettleError> {
         if actual.cost.is_some() && actual.costs.is_empty() && self.estimates.iter().all(|of| of.is_named) {
             return Err(SettleError::Unnamed);
@@ -270,8 +285,9 @@ impl Receipt {
     }
 }
 
-/// Refuses `costs` that lack the name of one of these `policies`, and have one that no policy of their
-/// `domain` knows. That is a misspelling, which would make the request free. A shadow refuses nothing.
+/// Refuses `costs` with a misspelt name, which would make the request free. A name counts as misspelt if no
+/// policy of the `domain` knows it, and the cost that one of these `policies` charges is missing. Shadow
+/// policies are ignored.
 pub(super) fn check_names<'p>(
     active: &ActivePolicies,
     domain: &str,

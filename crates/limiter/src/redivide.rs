@@ -1,14 +1,19 @@
-//! Moves tokens between a plan and its credit, after one of them has proved unable to take its part.
+//! Corrects how a cost was divided between a plan and its credit, after one of them proves unable to take its
+//! part.
 //!
-//! Reports, refunds, checks under `charge: always` and what a settlement adds are [divided by a
-//! reading](super::credit::divide_by_reading), and the store takes them whatever it finds. So calls that
-//! overlap all count on the same tokens.
+//! A *plan* is the quotas whose `then` names one prepaid credit, which pays once they are used up. An *order*
+//! is one request inside the limiter, with one *line* for each limit that it matches. The *store* is the
+//! region's Redis, or its in-memory substitute. An *advance* is what credit has paid in a quota's place.
+//!
+//! Some costs are [divided by reading the balances first](super::credit::divide_by_reading), and then charged
+//! unconditionally: reports, refunds, checks under `charge: always`, and what a settlement adds. So
+//! concurrent calls may all count on the same tokens.
 //!
 //! | they all count on | those that come too late | which is mended |
 //! | --- | --- | --- |
 //! | what credit has paid | find no room for their refund there | at once: the plan gets it |
 //! | the plan's last tokens, in any region | leave a debt that no lease pays | a second later, by `take_over` |
-//! | the same, or tokens that are out of reach | would be denied, if they are checks | at once, if credit has enough |
+//! | the plan's last or unreachable tokens | would be denied, if they are checks | at once, if credit has enough |
 
 use super::attempt;
 use super::charge::{ChargeKind, ChargeRule, LineCharge, PayerState, Portion};
@@ -32,8 +37,8 @@ fn dropped(line: &Line<'_>) -> Tokens {
     stored.map_or(Tokens::ZERO, |stored| stored.overflow.min(-line.cost()))
 }
 
-/// Gives the plan the part of a refund that its credit had no room for. A concurrent refund has refilled the
-/// credit already, in place of the plan. Updates the `order` as if it had been divided that way.
+/// Refunds to the plan the part of a refund that its credit had no room for. This happens when a concurrent
+/// refund has refilled the credit first. Updates the `order` as if the refund had been divided that way.
 pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Order<'a>) {
     for payers in order.with_credit() {
         let (credit, tokens) = (&order.lines[payers.credit], dropped(&order.lines[payers.credit]));
@@ -63,8 +68,8 @@ pub async fn pass_refunds_on<'a>(core: &Core, store: &impl Store, order: &mut Or
     }
 }
 
-/// Gives credit the part of a settlement's refund that its quotas had no room for, because credit has
-/// meanwhile taken over that part of the estimate.
+/// Refunds to credit the part of a settlement's refund that its quotas had no room for. This happens when
+/// credit has meanwhile paid that part of the estimate.
 pub async fn pass_refunds_to_credit(core: &Core, store: &impl Store, order: &mut Order<'_>) {
     for payers in order.with_credit() {
         let dropped =
@@ -109,7 +114,8 @@ fn change_stored(line: &mut Line<'_>, change: impl FnOnce(StoreAnswer) -> StoreA
     }
 }
 
-/// The tokens that each plan lacks, for the plans that were charged unconditionally and deny the check.
+/// The tokens that each plan was charged beyond what it had. Only plans that were charged unconditionally,
+/// and that deny the order, are listed.
 pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
     let lacking = |quota: &Line<'_>| {
         let stored = quota.stored().filter(|_| quota.denies())?;
@@ -120,7 +126,8 @@ pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
     order.backed_plans().filter_map(of_plan).filter(|(_, tokens)| tokens.is_positive()).collect()
 }
 
-/// The order that moves the `excesses` of a `check` from its plans to their credits, if those have enough.
+/// Builds the order that refunds each plan's excess and charges it to the plan's credit. The store admits
+/// that order only if the credits have enough.
 pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Order<'a> {
     let conditional = |line: &Line<'a>| {
         let mut charge = LineCharge { rule: ChargeRule::Fitting, ..LineCharge::clone(line) };
@@ -128,8 +135,8 @@ pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Or
         charge
     };
     let charges = excesses.iter().flat_map(|(payers, _)| &check.lines[payers.all()]).map(conditional);
-    // Borrow the check's receipt step, so that the advance lasts as long as the receipt. Only the check
-    // itself may store that receipt, so the step is removed again below.
+    // Borrow the check's receipt operation, so that the advance's counter lasts as long as the receipt. Only
+    // the check itself may store that receipt, so the operation is removed again below.
     let mut order = Order { step: check.step.clone(), ..Order::of(charges) };
     for (payers, (_, tokens)) in order.with_credit().into_iter().zip(excesses) {
         sources::divide(&mut order, payers, -*tokens);
@@ -137,14 +144,15 @@ pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Or
     Order { step: None, ..order }
 }
 
-/// A new receipt step for a report that the daemon makes by itself, for the customer of this `credit`.
+/// The store operation that issues a new receipt id, for a charge that the daemon itself makes for the
+/// customer of this `credit`.
 pub fn new_report_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
     let home = ReceiptHome::Alone(CustomerId::in_bucket(credit.name));
     ReceiptStep { home, ..core.new_receipt() }
 }
 
-/// Reports `charges` that no caller will send again. If the store fails, adds them to the backlog and returns
-/// `None`.
+/// Charges the store with `charges` that no caller will send again. If the store fails, queues them for later
+/// and returns `None`.
 pub async fn report_or_defer<'a>(
     core: &Core,
     store: &impl Store,

@@ -1,4 +1,11 @@
-//! What to do next about an order that the store has not plainly admitted: wait, change the terms, or answer.
+//! Chooses the next step for an order that the store has not simply admitted: wait for a lease, try again on
+//! other terms, or answer.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting. The *store* is the region's
+//! Redis, or its in-memory substitute. A *view* is what the region knows of a bucket beyond the store's
+//! answer, such as the pool's level. A region *decides alone* when it admits requests by the whole limit,
+//! without leases.
 
 use super::charge::ChargeKind;
 use super::fallback::{alone, debts, gateway, overshoot, recovery, shadow};
@@ -21,11 +28,12 @@ use tracing::Span;
 /// A way to change an order's answer after the first attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remedy {
-    /// Asks again if the pool's tokens may have counted twice against a debt.
+    /// Asks the store again, if tokens that covered a debt may have been counted both in the pool and in a
+    /// new lease.
     Recount,
     /// Lets quotas and sliding limits go into debt while the region decides alone.
     DebtAlone,
-    /// Makes allowance for a store that is recovering from an outage.
+    /// Relaxes the terms while the store is recovering from an outage.
     Recover,
     /// Waits for leases.
     Wait,
@@ -35,9 +43,11 @@ enum Remedy {
     GoAlone,
     /// Decides without the pool, if the memory for leases has had no room for the bucket.
     GoAloneWithoutMemory,
-    /// Like `Recover`, after the wait, when long quotas may count on the pool too.
+    /// Like `Recover`, but after the wait. By then quotas with long windows may count on the pool's tokens
+    /// too.
     RecoverLate,
-    /// Waives exhausted `quota_mode` limits. It is repeated, with a wait after it, as long as it waives one.
+    /// Stops enforcing exhausted `quota_mode` limits. As long as this waives a limit, it is followed by a
+    /// wait and tried again.
     Waive,
     /// Lets shadow limits owe the tokens that a lease would have brought.
     Shadow,
@@ -90,7 +100,8 @@ pub struct RetryPlan<'c> {
     /// Whether the last attempt has used all the overdraft that it may.
     has_overdrawn: bool,
     restart_until: Option<Instant>,
-    /// The costs of the lines that [`recovery`] has waived.
+    /// The costs that [`recovery`] has reserved in the daemon's own count, for lines that it lets pass after
+    /// a data loss.
     set_aside: Vec<SetAside<'c>>,
     /// The view of each line, or empty if the store has answered since the views were read.
     views: Vec<View>,
@@ -250,12 +261,13 @@ impl<'c> RetryPlan<'c> {
     }
 }
 
+/// Whether the cap on new buckets has refused one of the order's buckets.
 fn has_refusal(order: &Order<'_>) -> bool {
     order.lines.iter().any(|line| matches!(line.kind, ChargeKind::Refused(_)))
 }
 
-/// Applies the `terms` that are waivers at once, and returns a separate attempt for the lines with other
-/// terms.
+/// Applies at once those `terms` that only waive a line. Returns a store attempt for the remaining lines, if
+/// there are any.
 fn retake_only<'c>(order: &mut Order<'_>, terms: Vec<(usize, TakeTerms)>) -> Option<Retake<'c>> {
     let (waived, owing): (Vec<_>, Vec<_>) = terms.into_iter().partition(|(_, terms)| terms.waiver.is_some());
     waived.into_iter().for_each(|(index, terms)| order.lines[index].terms = terms);

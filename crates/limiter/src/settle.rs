@@ -1,4 +1,10 @@
-//! Settles a receipt: replaces a request's estimate with what it really cost, as a report of the difference.
+//! Settles a request: replaces its estimated cost with the actual one, by charging or refunding the
+//! difference.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A *receipt*
+//! is the store's record of a request id, by which it recognizes a retry or a settlement. An *open estimate*
+//! is a charge that counts against its limits, but is not billed until it is settled. A *plan* is the quotas
+//! whose `then` names one prepaid credit, which pays once they are used up.
 
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
 use super::fallback::lost_receipts::{self, SettlementOrigin};
@@ -24,14 +30,15 @@ use quorate_store::{
 };
 use std::sync::Arc;
 
-/// The margin added to a refund's age: the daemons of a region agree on cluster time to within this. A refund
-/// that seems too old frees slots that were about to free, which admits nothing more.
+/// A margin that is added to a refund's age, since a region's daemons agree on cluster time only to within
+/// this. Erring old is safe: the refund then frees slots of a sliding limit that were about to free anyway.
 const AGE_MARGIN: Micros = Micros::millis(100);
 
-/// An open estimate is settled in the store only if its receipt lasts at least this much longer, which proves
+/// An open estimate is settled in the store only if its receipt has at least this long to live. That proves
 /// that the estimate has not lapsed.
 const RECEIPT_MARGIN: Micros = Micros::seconds(5);
 
+/// Settles the encoded `receipt` at its `actual` costs.
 pub async fn settle<S: Store>(
     core: &Core,
     store: &S,
@@ -132,13 +139,14 @@ async fn take<S: Store>(
     Ok(())
 }
 
-/// Divides what a settlement adds to its estimate: the plan pays as much as it can, and credit the rest.
+/// Divides the amount by which the actual cost exceeds the estimate: the plan pays as much as it can, and
+/// credit the rest.
 async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>) -> Result<(), StoreError> {
     for payers in order.with_credit() {
         if order.lines[payers.credit].whole_cost().is_positive() {
             Box::pin(credit::divide_by_reading(core, store, order, payers)).await?;
-            // If the estimate came from the backlog and credit paid nothing, the credit has no usage count
-            // yet. Label it, so that this charge can start one.
+            // If the estimate was admitted during a store outage and credit paid none of it, the credit has
+            // no usage count yet. Give it a label, so that this charge can start one.
             let credit = &mut order.lines[payers.credit];
             let mut labelled = LineCharge::clone(credit);
             usage::label_if_unlabelled(&mut labelled);
@@ -148,8 +156,8 @@ async fn divide_additions(core: &Core, store: &impl Store, order: &mut Order<'_>
     Ok(())
 }
 
-/// Defers the settlement if need be, and records it in the metrics. Returns what has become of the receipt,
-/// in the store or in the backlog.
+/// Queues the settlement for later if the store cannot take it, and records it in the metrics. Returns the
+/// outcome for its receipt, in the store or in that queue.
 async fn defer_and_record(
     core: &Core,
     store: &impl Store,
@@ -183,7 +191,8 @@ async fn defer_and_record(
     }
 }
 
-/// Settles a lost receipt, and reads the levels that result. `None` if there is nothing to correct.
+/// Settles a request whose receipt the store has lost, and reads the resulting levels. `None` if there is
+/// nothing to correct.
 async fn without_receipt(
     core: &Core,
     store: &impl Store,
@@ -237,8 +246,8 @@ fn differences<'a>(
     Some(charges)
 }
 
-/// Moves a `charge` to the window of its `estimate`. The inner value is the quota of that window, if the
-/// window has ended. `None` as for [`differences`].
+/// Moves a `charge` to the window in which its `estimate` was charged. The inner `Option` describes the quota
+/// in that window, if the window has ended. The outer one is `None` in the same cases as for [`differences`].
 fn move_to_estimate(
     core: &Core,
     active: &ActivePolicies,
@@ -267,8 +276,8 @@ fn move_to_estimate(
     Some(ended)
 }
 
-/// Links the charge of a `credit` to the charges of its `quotas`. `found` has each one's window, and its size
-/// in the receipt. Returns whether the credit has a part in the settlement.
+/// Links the charge of a `credit` to the charges of its `quotas`. `found` has each quota's window, and the
+/// quota's size according to the receipt. Returns whether the credit has a part in the settlement.
 fn join_credit<'a>(
     core: &Core,
     (quotas, found): (&mut [LineCharge<'a>], &[(Option<PaidFor>, i64)]),
@@ -289,8 +298,8 @@ fn join_credit<'a>(
     true
 }
 
-/// The difference to charge for an `estimate`. `shared` has all estimates that divide one cost with it.
-/// `None` if its policy is gone, or limits permits by now.
+/// The difference to charge for an `estimate`. `shared` lists the estimates of the quotas and credit that
+/// paid one cost together. `None` if the estimate's policy is gone, or has become a concurrency limit.
 fn difference(
     active: &ActivePolicies,
     (estimate, shared): (&Estimate, &[Estimate]),

@@ -1,4 +1,8 @@
-//! Settles a receipt that the store lacks, for a caller or from the backlog. [`lost_receipts`] has the rules.
+//! Settles a request whose receipt the store has lost. [`lost_receipts`] has the rules.
+//!
+//! A *settlement* replaces a request's estimated cost with its actual cost. A *receipt* is the store's record
+//! of a request id, by which it recognizes a retry or a settlement. A *line* is the part of a request that
+//! concerns one limit.
 
 use super::attempt;
 use super::fallback::lost_receipts::{self, SettlementOrigin};
@@ -7,7 +11,8 @@ use super::line::Line;
 use super::state::Core;
 use quorate_store::{FoundReceipt, ReceiptOutcome, ReceiptStep, Store, StoreError};
 
-/// Counts the differences in these `lines` once. `None` if there is nothing to correct.
+/// Charges these `lines`, each an actual cost less its estimate, at most once. `None` if there is nothing to
+/// correct.
 ///
 /// # Errors
 /// The store has failed or is not ready, and the settlement must be sent again.

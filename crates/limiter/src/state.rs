@@ -1,10 +1,15 @@
-//! The state that the limiter shares between threads and with the lease loop. Its methods take ids, never a
-//! request.
+//! `Core`: the state that a daemon's worker threads share with each other and with the lease loop. Its
+//! methods take ids, never a request.
+//!
+//! The *lease loop* is the background task that leases tokens from the pool. The *store* is the region's
+//! Redis, or its in-memory substitute. The *member* is the region's Raft node, and *replicas* are the
+//! region's other daemons. *Usage* is the count of tokens for billing, which the store keeps beside the
+//! bucket and reports to the Raft log.
 //!
 //! | module | holds | written by |
 //! | --- | --- | --- |
 //! | [`pool_view`] | the tokens in reach, [`debts`] of other regions, the time of a lease | lease loop |
-//! | [`faults`] | the [`link`] to the pool, past outages, losses, and what an operator has opened | lease loop |
+//! | [`faults`] | the [`link`] to the pool, past outages, losses, and operators' fail-open orders | lease loop |
 //! | [`demand`] | demand and lease request state per bucket | both |
 //! | [`shares`] | each class's and tenant's recent use of shared buckets | both |
 //! | [`pauses`] | the buckets that callers have stopped | both |
@@ -12,9 +17,9 @@
 //! | [`resizes`] | overrides' quotas on their way to the pool | both |
 //! | [`resolved`] | the limits and windows of recent buckets | limiter |
 //! | [`new_buckets`] | each caller's budget for new buckets | limiter |
-//! | [`room`] | what customers have taken beyond a cap | both |
+//! | [`room`] | customers' buckets beyond a cap | both |
 //! | [`alone_buckets`] | the buckets that the region has decided alone | limiter |
-//! | [`local_buckets`], [`last_use`] | local buckets for store outages, and which are free | limiter |
+//! | [`local_buckets`], [`last_use`] | in-memory buckets for store outages, and each bucket's last use | limiter |
 //! | [`backlog`], [`recovery`] | costs that wait for the store, and what it may lack afterwards | limiter |
 //! | [`settled`] | the receipts that were lately settled, in case the store loses them | limiter |
 //! | [`unsent_permits`] | permits that were held or released without the store | limiter |
@@ -23,7 +28,7 @@
 //! | [`gaps`] | usage that may be lost | both |
 //! | [`ids`] | the source of ids for permits and receipts | limiter |
 //! | [`meter`], [`denial_log`], [`bucket_denials`] | counts for the console and for support | limiter |
-//! | [`replica_state`] | on a member: its replicas' gate | their host |
+//! | [`replica_state`] | on a member: the oldest policies that replicas may use | the task serving them |
 //! | [`remote_pool`] | on a replica: the pool's levels | its follower |
 
 pub mod alone_buckets;
@@ -98,7 +103,8 @@ use quorate_store::{
 use quorate_telemetry::Metrics;
 use std::sync::Arc;
 
-/// The memory of a bucket's demand entry and borrower, with their maps and queues.
+/// The memory that one tracked bucket takes: its demand record and its lease state, with their places in maps
+/// and queues.
 const TRACKED_BUCKET_BYTES: usize = 1_024;
 
 /// State that the worker threads and the lease loop of a daemon share. Each part guards its own.
@@ -205,8 +211,9 @@ impl Core {
         Self { receipt_limits, ..self }
     }
 
-    /// Limits the memory for buckets that need a lease. Beside ledgers, tracked buckets get only a fifth,
-    /// because they can be evicted and ledgers cannot.
+    /// Limits the memory for buckets that need a lease. If the daemon `has_ledgers` (the pool's record of
+    /// each bucket's leases), those get four fifths and the demand table one fifth. Demand records can be
+    /// evicted, and ledgers cannot.
     #[must_use]
     pub fn with_lease_memory(self, mib: u32, has_ledgers: bool) -> Self {
         let bytes = usize::try_from(u64::from(mib) << 20).unwrap_or(usize::MAX);
@@ -218,7 +225,8 @@ impl Core {
         }
     }
 
-    /// Sets the most rows of usage that the region's reports may create in the pool.
+    /// Sets the most usage rows (one for each bucket and window) that the region's reports may create in the
+    /// pool.
     #[must_use]
     pub fn with_usage_rows(self, usage_rows_max: u32) -> Self {
         Self { usage_rows_max, ..self }
@@ -237,13 +245,13 @@ impl Core {
         Self { region, ..self }
     }
 
-    /// Whether costs wait for the store.
+    /// Whether costs that were admitted during a store outage have yet to be sent to the store.
     #[must_use]
     pub fn has_backlog(&self) -> bool {
         self.backlog.update(|backlog| backlog.len()) > 0
     }
 
-    /// The earliest end, in cluster time, of a quota window with a debt that credit may yet take over.
+    /// The earliest end, in cluster time, of a quota window whose debt prepaid credit may yet have to pay.
     #[must_use]
     pub fn first_window_in_debt(&self) -> Option<Micros> {
         self.plan_debts.first_end()
@@ -260,15 +268,18 @@ impl Core {
         self.alone_buckets.has_any() || self.unsent_permits.has_any()
     }
 
+    /// The occasions on which this region may have lost billable usage.
     #[must_use]
     pub fn gaps(&self) -> &FoundGaps {
         &self.gaps
     }
 
+    /// The unsettled estimates that this daemon has admitted in the last seconds.
     pub fn estimates(&self) -> &estimates::RecentEstimates {
         &self.estimates
     }
 
+    /// The cache of each recent bucket's limit and window.
     pub(super) fn resolved(&self) -> &ResolvedCache {
         &self.resolved
     }
@@ -285,7 +296,8 @@ impl Core {
         self.active.store(Arc::new(policies.redacting(&self.redaction)));
     }
 
-    /// Changes the customers of the policies in force, which stay compiled. `change` returns whether it did.
+    /// Lets `change` edit the customers of the policies in force, without recompiling the policies. `change`
+    /// returns whether it has changed anything.
     pub fn change_customers(&self, change: impl FnOnce(&mut ActivePolicies) -> bool) {
         let before = self.active();
         let mut next = ActivePolicies::clone(&before);
@@ -332,10 +344,10 @@ impl Core {
         Some(demand)
     }
 
-    /// Asks for a lease if a bucket needs one after it was read without a request. `found` is the store's
-    /// answer at its time `now`. Such a read may have applied a [move of
-    /// capacity](quorate_quota::bucket::CapacityMoves) to a token bucket, which drops its lease. The bucket
-    /// would then refill only at the reserve's rate until its tenant calls again.
+    /// Asks for a lease if a bucket needs one after a read that no request has caused. `found` is the store's
+    /// answer, at store time `now`. Such a read may have applied a [move of
+    /// capacity](quorate_quota::bucket::CapacityMoves) to a token bucket, which drops its lease. Without a
+    /// new lease the bucket would refill only at the reserve's rate until its tenant calls again.
     pub fn note_reading(&self, policy: u32, bucket: BucketId, found: &TakenCharge, now: Micros) {
         let active = self.active();
         let shared = active.policy(policy).filter(|of| of.pooled && of.policy.is_token_bucket());
@@ -347,7 +359,8 @@ impl Core {
         }
     }
 
-    /// The percentage of the ledgers' memory that `bytes` take. From 100 on, only customers get new ledgers.
+    /// `bytes` as a percentage of the memory for ledgers, the pool's records of each bucket's leases. From
+    /// 100 on, only customers get new ledgers.
     pub fn ledger_percent(&self, bytes: usize) -> usize {
         bytes / (self.ledger_bytes_max / 100).max(1)
     }
@@ -376,6 +389,7 @@ impl Core {
         self.faults().link()
     }
 
+    /// The buckets that this daemon has decided without leases, and whose use the pool has yet to hear of.
     pub(super) fn alone_buckets(&self) -> &AloneBuckets {
         &self.alone_buckets
     }
@@ -384,6 +398,7 @@ impl Core {
         &self.demand
     }
 
+    /// The recent use of the buckets with `yield` or `fair_by`.
     pub fn shares(&self) -> &SharedBuckets {
         &self.shares
     }
@@ -392,6 +407,7 @@ impl Core {
         &self.pauses
     }
 
+    /// The quotas from Envoy's limit overrides that have yet to be proposed to the pool.
     pub fn resizes(&self) -> &Resizes {
         &self.resizes
     }
@@ -400,6 +416,7 @@ impl Core {
         &self.new_buckets
     }
 
+    /// The cache that answers repeated denials without a store call.
     pub fn denials(&self) -> &DenialCache {
         &self.denials
     }
@@ -412,6 +429,7 @@ impl Core {
         &self.metrics
     }
 
+    /// The counts of admitted and denied tokens, for operators.
     pub fn meter(&self) -> &Meter {
         &self.meter
     }
@@ -420,7 +438,7 @@ impl Core {
         &self.denial_log
     }
 
-    /// The new denials of each bucket.
+    /// The denials of each bucket that have yet to be collected for operators.
     #[must_use]
     pub fn bucket_denials(&self) -> &BucketDenials {
         &self.bucket_denials
@@ -442,7 +460,8 @@ impl Core {
         &self.ids
     }
 
-    /// The step that issues a receipt with a random id, for a report that the daemon makes by itself.
+    /// The store operation that issues a receipt with a random id, so that a charge which the daemon makes by
+    /// itself counts only once.
     pub(super) fn new_receipt(&self) -> ReceiptStep {
         let id = ReceiptId(self.ids.draw());
         ReceiptStep {
@@ -464,6 +483,7 @@ impl Core {
         &self.recovery
     }
 
+    /// The receipts that this daemon has settled recently.
     pub(super) fn settled(&self) -> &SettledReceipts {
         &self.settled
     }
@@ -472,10 +492,12 @@ impl Core {
         &self.unsent_permits
     }
 
+    /// The quotas' debts that prepaid credit may have to pay.
     pub(super) fn plan_debts(&self) -> &PlanDebts {
         &self.plan_debts
     }
 
+    /// The in-memory buckets of `on_store_failure: local`.
     pub(super) fn local_buckets(&self) -> &LocalBuckets {
         &self.local_buckets
     }

@@ -1,4 +1,5 @@
-//! The steps of a decision. Each does one thing to an order, and none calls the store twice.
+//! The steps of deciding a request. Each does one thing to the request's `Order`, and none calls the store
+//! (the region's Redis) twice.
 
 pub mod answer;
 pub mod demand;

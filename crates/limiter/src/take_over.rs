@@ -1,16 +1,20 @@
-//! Lets credit take over the debts that unconditional charges have left on a plan. Such charges have either
-//! overlapped, or have passed while the store was away.
+//! A background task that moves a plan's debt to its prepaid credit. Such a debt comes from unconditional
+//! charges that ran concurrently, or that passed while the store was down.
+//!
+//! A *plan* is the quotas whose `then` names one prepaid credit, which pays once they are used up. *Usage* is
+//! the count of tokens for billing, which the store keeps beside the bucket and reports to the Raft log. A
+//! *settlement* replaces a request's estimated cost with its actual cost.
 //!
 //! | the quota's window | its debt is |
 //! | --- | --- |
-//! | runs | what its store lacks, as far as no lease can pay that |
-//! | has ended | its usage beyond its size. A member keeps the row from becoming final meanwhile. |
+//! | still runs | its debt in the store, as far as no lease can pay that |
+//! | has ended | its usage beyond its size. The usage row is kept from becoming final meanwhile. |
 //!
-//! A settlement cannot know what was moved from an ended window. So an estimate is moved only once it is
-//! settled, unless its window still runs and the charge was not deferred.
+//! A settlement cannot know what was moved out of an ended window. So an estimate is normally moved only once
+//! it is settled. It is moved earlier only if its window still runs and it was not admitted during a store
+//! outage.
 //!
-//! What credit takes over is an advance. So the plan repays if that was too much, as when two regions see the
-//! same excess.
+//! If credit has paid too much, as when two regions see the same excess, the plan repays it later.
 
 use super::charge::{ChargeRule, LineCharge};
 use super::credit;
@@ -32,14 +36,14 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
-/// The most customers whose debts are in flight.
+/// The most customers whose debts are moved concurrently.
 const PAGE: usize = 64;
 /// The pause before each pass over the debts.
 const PAUSE: Duration = Duration::from_millis(250);
-/// After this time, the log has what other regions charged at the same time as a debt.
+/// This long after a debt arose, the Raft log has the usage that other regions charged at the same time.
 const LOGGED_WITHIN: Micros = Micros::seconds(5);
-/// A usage row stays open for at least this long after the last receipt of its window has expired. It stays
-/// open for `OPEN_AFTER_CHARGE` after a charge from the backlog.
+/// A window's usage row does not become final until at least this long after the window's last receipt has
+/// expired. After a charge that a store outage has delayed, it stays open for `OPEN_AFTER_CHARGE`.
 const OPEN_AFTER_RECEIPTS: Micros = Micros::seconds(5);
 const OPEN_AFTER_CHARGE: Micros = Micros::seconds(30);
 
@@ -78,8 +82,8 @@ async fn move_debts(core: &Core, store: &impl Store, debts: &[PlanDebt]) {
     }
 }
 
-/// Lets credit pay what the plan lacks of a `debt`, as far as its balance reaches. Returns the part to look
-/// at again.
+/// Charges credit with the part of a `debt` that the plan cannot pay, as far as the credit's balance allows.
+/// Returns the tokens that are still uncertain, and must be examined again.
 async fn move_debt(core: &Core, store: &impl Store, debt: &PlanDebt) -> Tokens {
     let active = core.active();
     let Some(now) = core.time().now().filter(|_| active.is_known()) else { return debt.tokens() };
@@ -123,12 +127,12 @@ fn may_be_final(core: &Core, debt: &PlanDebt, now: Micros) -> bool {
         || debt.plan.quotas().iter().any(|quota| core.pool().is_final(quota.found.payer.bucket))
 }
 
-/// A quota's part of a debt.
+/// The lower and upper bound of one quota's debt.
 #[derive(Clone, Copy, Default)]
 struct QuotaDebt {
     at_least: Tokens,
-    /// The most that the debt can be, including what depends on a lease, a settlement, or usage that the log
-    /// lacks.
+    /// The most that the debt can be. This includes tokens that a lease or a settlement may yet cover, and
+    /// usage that the Raft log may not have yet.
     at_most: Tokens,
 }
 
@@ -146,7 +150,7 @@ fn lack_of(
     let size = sources::paid_for(quota).map_or(Tokens::ZERO, |found| scale.tokens(found.size));
     let (lacking, open) = if quota.is_limited() {
         let (owed, left) = (sources::debt_of(quota).min(tokens), credit::tokens_left(reading, views, at));
-        // If the plan has been lowered since, the difference is no debt of these charges.
+        // If the quota has been lowered since the charges, the resulting shortfall is not their debt.
         let shrunk = (scale.tokens(payer.found.size) - size).or_zero();
         (owed.min(-left - shrunk), owed - owed.min(-left).or_zero())
     } else if quota.counter.is_none() {
@@ -156,7 +160,7 @@ fn lack_of(
         let may_grow = excess.is_none() || clock::now() < debt.charged_at + LOGGED_WITHIN;
         (excess.unwrap_or_default(), if may_grow { tokens } else { Tokens::ZERO })
     };
-    // Usage that the log lacks may be an estimate too.
+    // Usage that the Raft log does not have yet may be an unsettled estimate too.
     let unsettled = logged
         .filter(|_| has_ended || debt.is_deferred)
         .map_or(0, |logged| used.map_or(0, |used| used.saturating_sub(logged.settled)).max(logged.held));
@@ -184,8 +188,9 @@ fn order_for<'a>(
     Some((Order::of(charges), payers))
 }
 
-/// The `payer`'s charge, and its window if that has ended by cluster time `now`. `None` if its policy counts
-/// otherwise by now, or a restart of the customer has cut the window short.
+/// Rebuilds the `payer`'s charge under the `active` policies. Also returns its window, if that has ended by
+/// cluster time `now`. `None` if the policy no longer counts in the same way, or a restart of the customer's
+/// subscription has cut the window short.
 fn resolve<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -210,8 +215,8 @@ fn resolve<'a>(
     Some((LineCharge { rule: ChargeRule::Reported, ..charge }, ended))
 }
 
-/// The file in which a stopping member leaves its plans' debts for the next daemon. The default value is for
-/// a daemon without a disk.
+/// The file in which a daemon that is stopping leaves its plans' debts for the next daemon. The default value
+/// is for a daemon without a disk.
 #[derive(Debug, Default)]
 pub struct DebtFile(Option<DataFile>);
 
@@ -231,7 +236,8 @@ impl DebtFile {
     /// Saves the remaining debts for the next daemon. Call this once [`run`] has been dropped.
     pub async fn close(self, core: &Core) {
         let (active, mut debts) = (core.active(), core.plan_debts().take_due(Micros::MAX));
-        // A debt's labels have its customer's name, which may have been erased. Only a customer has credit.
+        // A debt's usage labels hold its customer's name, so drop the debts of erased customers. Every debt
+        // has a customer, since only customers have credit.
         let is_customer = |id| active.customers.customer_map.get(id).is_some();
         debts.retain(|debt| !active.is_known() || debt.plan.customer().is_some_and(is_customer));
         let is_saved = match &self.0 {

@@ -1,7 +1,7 @@
 //! Counts the calls that wait for a lease and have charged nothing.
 //!
-//! A front end may drop such a call and let its caller make it again. At any other point a call may have done
-//! half of its work.
+//! A front end may safely drop such a call and let its caller make it again. At any other point a call may
+//! have done half of its work.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -1,11 +1,15 @@
-//! Keeps a member's backlog on disk while the store is down, or lacks the charges that the backlog settles or
-//! refunds.
+//! Keeps the backlog on disk, so that it survives a restart. The file exists while the store is down, or
+//! lacks the charges that the backlog settles or refunds.
+//!
+//! The *backlog* holds the costs that were admitted while the store was down. The *store* is the region's
+//! Redis, or its in-memory substitute. A *receipt* is the store's record of a request id, by which it
+//! recognizes a retry or a settlement. A *gap* is an occasion on which billable usage may have been lost.
 //!
 //! | the file | says |
 //! | --- | --- |
 //! | is absent | nothing is missing |
 //! | is empty | costs were only in memory, so a daemon that finds it has a gap to report |
-//! | holds a backlog | none of that has been sent since. Unless it is whole, there is a gap too. |
+//! | holds a backlog | none of its costs has been sent. Unless it is marked complete, there is a gap too. |
 //! | also names a witness | its reports may have been sent, each with a receipt |
 //!
 //! The *witness* is a receipt that was issued before those reports. As long as the store has the witness, it
@@ -23,9 +27,10 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 const NAME: &str = "backlog";
-/// The least time between two writes. A large backlog waits longer, so that it does not slow the Raft log's
-/// writes.
+/// The least time between two writes of the backlog file. A large backlog waits longer, so that it does not
+/// slow the Raft log's writes.
 const GAP_MIN: Micros = Micros::millis(500);
+/// The disk bandwidth that writes of the backlog file may use on average.
 const BYTES_PER_SECOND: i64 = 8 << 20;
 
 /// The file that holds a member's backlog. The default value is for a daemon without a disk, and does
@@ -34,24 +39,25 @@ const BYTES_PER_SECOND: i64 = 8 << 20;
 pub struct BacklogFile {
     file: Option<DataFile>,
     on_disk: OnDisk,
-    /// The earliest time of the next write of costs. `pause` is the gap after the last write, which grows
-    /// with its size.
+    /// The earliest time at which the backlog may be written again. `pause` is the interval after the last
+    /// write, which grows with that write's size.
     next_write: Micros,
     pause: Micros,
-    /// The earliest time to rewrite the file for sending. Without it, a store that takes only some costs
-    /// would keep the disk busy.
+    /// The earliest time at which the file may again be rewritten with a witness. Without this delay, a store
+    /// that takes only some costs would keep the disk busy.
     next_sending: Micros,
     inherited: Option<InheritedReports>,
     pub(crate) debts: DebtFile,
 }
 
-/// The reports that an earlier daemon may have sent.
+/// The backlog reports that were read from an earlier daemon's file, and that it may have sent already.
 #[derive(Debug)]
 pub(super) struct InheritedReports {
     pub witness: ReceiptId,
     pub reports: HashSet<ReceiptId>,
 }
 
+/// What the backlog file holds now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OnDisk {
     #[default]
@@ -59,7 +65,8 @@ enum OnDisk {
     EmptyFile,
     /// The file holds the unsent costs of this many requests. `None` if its content is unknown.
     Costs(Option<u64>),
-    /// The file holds reports with receipts, which may be sent. It may also hold open sums, which may not.
+    /// The file holds reports with receipts, which may be sent. It may also hold per-bucket sums of costs
+    /// that have no receipt yet, and must not be sent.
     Sending {
         witness: ReceiptId,
         requests: u64,
@@ -119,13 +126,14 @@ impl BacklogFile {
         matches!(self.on_disk, OnDisk::Sending { .. })
     }
 
-    /// Whether to rewrite the file for sending: it lacks a part of the backlog, and the last write is long
-    /// enough ago.
+    /// Whether to rewrite the file with a witness now. That is so if the file lacks a part of the backlog,
+    /// and the last write was long enough ago.
     pub(super) fn is_due(&self, core: &Core) -> bool {
         let has_paused = clock::now() >= self.next_write && self.may_begin_sending();
         self.file.is_some() && has_paused && !self.is_sending_all(core)
     }
 
+    /// Whether the file has a witness and holds the whole backlog.
     fn is_sending_all(&self, core: &Core) -> bool {
         let all = core.backlog().update(|backlog| backlog.requests());
         matches!(self.on_disk, OnDisk::Sending { requests, .. } if requests == all)
@@ -148,8 +156,8 @@ impl BacklogFile {
         });
         let sending = OnDisk::Sending { witness, requests, has_open_sums: saved.has_open_sums() };
         if self.is_sending() || self.holds_costs() {
-            // The file still has the sums that were just sealed without their receipts, so nothing may be
-            // sent until it is rewritten.
+            // The sums have just got receipts, but the file still has them without. So nothing may be sent
+            // until it is rewritten.
             self.on_disk = OnDisk::Costs(None);
         }
         match self.write(&saved, sending).await {
@@ -158,7 +166,8 @@ impl BacklogFile {
         }
     }
 
-    /// Rewrites the file if the next round would send sums that are on disk without a receipt.
+    /// Gives the backlog's per-bucket sums their receipts and rewrites the file, if the next round would send
+    /// sums that are on disk without one.
     pub(super) async fn seal_sums(&mut self, core: &Core) {
         if let OnDisk::Sending { witness, has_open_sums: true, .. } = self.on_disk
             && core.backlog().update(|backlog| backlog.would_seal())
@@ -189,7 +198,8 @@ impl BacklogFile {
         }
     }
 
-    /// Removes the file of an empty backlog, once the log knows of every gap.
+    /// Removes the file, for a backlog that is empty. While the Raft log has yet to record a gap in usage,
+    /// the file is only emptied.
     pub(super) async fn remove(&mut self, core: &Core) {
         self.inherited = None;
         match &self.file {
@@ -214,6 +224,7 @@ impl BacklogFile {
         }
     }
 
+    /// Writes the backlog to the file as not yet sent. `is_last` says that the daemon admits nothing more.
     async fn write_unsent(&mut self, core: &Core, is_last: bool) -> Written {
         if self.file.is_none() {
             return Written::Not;

@@ -1,8 +1,13 @@
-//! `on_partition: local`: a region that is cut off decides by the whole limit, less what it knows to be used.
+//! `on_partition: local`: a region that cannot reach the pool *decides alone*. It admits requests up to the
+//! whole limit, less what it knows to be used.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting. The *store* is the region's
+//! Redis, or its in-memory substitute. A *permit* is one slot of a concurrency limit.
 //!
 //! | limit | meanwhile | afterwards |
 //! | --- | --- | --- |
-//! | token bucket | charges go to a *local bucket* of the whole limit: see `bucket` | what that lacks becomes a debt |
+//! | token bucket | charges go to a *local bucket* of the whole limit: see `bucket` | its use is charged to the pooled bucket |
 //! | quota, sliding limit | the bucket may go into debt by what the pool and the other regions last had | the pool hears of the debt |
 //! | permits | the store allows the whole limit, whatever its lease: see `permits` | a lease covers those in use |
 //!
@@ -52,8 +57,8 @@ pub(crate) fn without_lease_memory(core: &Core, order: &Order<'_>, views: &[View
     order.lines.iter().zip(views).map(one).collect()
 }
 
-/// The terms of each line: its current ones, unless the region must now decide it without the pool.
-/// `without_lease_memory` is the result of the function of that name, or empty.
+/// Returns the terms of each line. They are unchanged unless the region must now decide that line without the
+/// pool. `without_lease_memory` is the result of the function of that name, or empty.
 ///
 /// # Errors
 /// The store has failed. The request has not been charged.
@@ -126,13 +131,14 @@ fn note_decided_alone(core: &Core, line: &Line<'_>) {
     );
 }
 
-/// Whether [`allow_debts`] has anything to do.
+/// Whether the store has answered and a line is being decided alone by going into debt, so that
+/// [`allow_debts`] must run.
 pub(crate) fn has_debts(order: &Order<'_>) -> bool {
     order.is_answered() && order.lines.iter().any(|line| line.terms.has(Fallback::Alone))
 }
 
-/// Sets how far quotas and sliding limits may go into debt, which follows from the store's answer. Returns
-/// whether a line that denies would fit now.
+/// Sets how far each quota and sliding limit that is decided alone may go into debt, going by the store's
+/// answer. Returns whether a line that denies would fit now.
 pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) -> bool {
     let mut may_pass = false;
     for (line, view) in order.lines.iter_mut().zip(views).filter(|(line, _)| line.terms.has(Fallback::Alone))
@@ -154,9 +160,9 @@ pub(crate) fn allow_debts(core: &Core, order: &mut Order<'_>, views: &[View]) ->
     may_pass
 }
 
-/// Whether the region may go into debt on this line. It may not if other regions owe more than is left. If
-/// the store may have lost the region's own debts, it may only if the policy or an operator accepts that
-/// tokens pass twice.
+/// Whether the region may go into debt on this line. It may not if other regions owe more than is left. It
+/// also may not if the store may have lost the region's earlier debts, since tokens would pass twice.
+/// `allow_and_count` and an operator's fail-open order accept that risk.
 fn may_owe(core: &Core, line: &Line<'_>, now: Micros) -> bool {
     let accepts_doubt = || line.is_deferrable() || core.faults().is_failed_open(&line.policy.policy.name);
     !line.owed.is_positive() && (!may_have_lost_debt(core, line, now) || accepts_doubt())

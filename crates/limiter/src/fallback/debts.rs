@@ -1,6 +1,11 @@
 //! Debts: usage that is known only afterwards is charged even if it does not fit, and takes the bucket below
 //! zero.
 //!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting. The *store* is the region's
+//! Redis, or its in-memory substitute. The *lease loop* is the background task that leases tokens from the
+//! pool.
+//!
 //! `POST /v1/report` charges one request this way, and `charge: always` every request under a policy. A
 //! bucket in debt denies every check, even one of zero cost:
 //!
@@ -29,7 +34,8 @@ const INSTALL_WAIT_MAX: Duration = Duration::from_millis(100);
 const REPAYMENT_WAIT_MAX: Micros = Micros::millis(250);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Sets on each line what other regions owe, and the pool's tokens that can cover a debt of this region.
+/// Sets on each line the debt that other regions have on its bucket, and the pool's tokens that can cover a
+/// debt of this region.
 pub fn prepare(core: &Core, order: &mut Order<'_>) {
     let is_plain =
         |line: &Line<'_>| line.rule == ChargeRule::Fitting && line.cost() != Tokens::ZERO || line.is_idle();
@@ -54,9 +60,9 @@ pub fn prepare(core: &Core, order: &mut Order<'_>) {
     }
 }
 
-/// New terms for a zero-cost request that passed only because the pool seemed to cover a debt. A lease may
-/// have reached the store in between, and its tokens would then have counted twice: in the pool, and in the
-/// store. `None` if the answer stands.
+/// Checks again a zero-cost request that passed only because the pool seemed to cover a debt. A lease may
+/// have reached the store meanwhile, so that its tokens counted both in the pool and in the store. Returns
+/// new terms for another attempt, or `None` if the answer stands.
 pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
     let is_covered = |line: &Line<'_>| {
         line.terms.has(Fallback::Pool) && line.stored().is_some_and(|got| got.level < line.overdraft())
@@ -78,7 +84,7 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
     }
     let anew = |line: &Line<'_>| match line.terms.source {
         TokenSource::Owing { why: Fallback::Pool, .. } => {
-            // A replica's copy of the pool may be older than the lease that the store has named.
+            // A replica's copy of the pool's level may be older than the lease in the store's answer.
             let view = line.policy.is_sole.then(|| look::cached_view(core, line, order.now));
             let outside = view.and_then(|view| view.outside_sole_store(line));
             TakeTerms::owing(look::obtainable(core, line).min(outside.unwrap_or(Tokens::MAX)), Fallback::Pool)
@@ -89,9 +95,9 @@ pub async fn recount(core: &Core, order: &Order<'_>) -> Option<Vec<TakeTerms>> {
     order.lines.iter().zip(&terms).any(|(line, terms)| line.terms != *terms).then_some(terms)
 }
 
-/// Delays the answer to a refund until the refund has reached the pool, if only one region serves and the
-/// quota was lowered below its use. That pool is in debt, and the caller's next request must not spend the
-/// tokens that repay it.
+/// Delays the answer to a refund until the refund has reached the pool. This applies only if one region
+/// serves, and the quota was lowered below its use. The pool is then in debt, and the caller's next request
+/// must not spend the tokens that repay it.
 pub async fn await_repayment(core: &Core, order: &Order<'_>, views: &[View], deadline: Option<Instant>) {
     let is_refund =
         |line: &Line<'_>| line.policy.is_sole && line.window().is_some() && line.cost() < Tokens::ZERO;

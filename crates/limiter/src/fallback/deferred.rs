@@ -1,5 +1,11 @@
 //! `on_store_failure: allow_and_count`: requests pass while the store is down, and are charged afterwards.
 //!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. The *backlog* holds the costs that were admitted while
+//! the store was down. A *receipt* is the store's record of a request id, by which it recognizes a retry or a
+//! settlement. A *plan* is the quotas whose `then` names one prepaid credit, which pays once they are used
+//! up.
+//!
 //! Each cost waits in the daemon's backlog until `catch_up` has reported it. A store that is back may still
 //! lack tokens through no fault of the tenant, which [`recovery`] makes up for.
 
@@ -17,8 +23,9 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::MatchedCharge;
 use quorate_store::{ReceiptOutcome, ReceiptStep, Store, StoreError};
 
-/// Adds a decided request to the backlog if the store is down, or counts it for recovery after a data loss.
-/// `step` is the request's receipt step, if it is to have a receipt.
+/// Adds a decided request's costs to the backlog if the store is down. Shortly after a data loss, adds them
+/// to this daemon's own count of admitted tokens instead. `step` is the operation on the request's receipt,
+/// if it is to have one.
 pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<ReceiptStep>) -> Deferral {
     let charged = order.lines.iter().filter(|line| line.is_stored() && !line.is_idle());
     let used =
@@ -56,8 +63,9 @@ pub fn hold_back_early_refund(core: &Core, order: &Order<'_>) -> Result<(), Stor
     }
 }
 
-/// Divides a retry between plan and credit like the original request, if that waits in the backlog. The two
-/// attempts may have failed at different steps, and the retry's receipt must name what is really charged.
+/// Divides a retry's cost between plan and credit as the original request's was, if the original is in the
+/// backlog. The two may have failed at different steps, and the retry's receipt must list what is really
+/// charged.
 pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
     let plans = order.with_credit();
     let step = order.step.as_deref().filter(|_| !plans.is_empty());
@@ -129,7 +137,8 @@ pub fn defer<'c, 'p: 'c>(
     deferral
 }
 
-/// The deferred costs of a line: its own and, for credit, its advance, which changes only usage.
+/// The backlog entries for a line: its cost and, for credit that pays in a quota's place, a second entry that
+/// only counts that payment.
 fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> + use<> {
     let cost = cost_of(line, now);
     let advance = line.advance.clone().filter(|_| !cost.is_zero());
@@ -138,8 +147,8 @@ fn costs_of(line: &Line<'_>, now: Micros) -> impl Iterator<Item = DeferredCost> 
     std::iter::once(cost).chain(advance)
 }
 
-/// The counts of an order's open estimate as deferred costs. They are filed under the policy of `line`, which
-/// may be any deferred line.
+/// The backlog entries that open or close the order's open estimate (a charge that is billed only once it is
+/// settled). They are filed under the policy of `line`, which may be any deferred line.
 fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredCost> {
     let Some(step) = order.step.as_deref() else { return Vec::new() };
     let waiting = order.lines.iter().filter(|line| line.is_deferrable() || line.is_idle());
@@ -155,9 +164,9 @@ fn of_estimate(order: &Order<'_>, line: &Line<'_>, now: Micros) -> Vec<DeferredC
     estimates::counter(step, waiting).into_iter().chain(reported).map(as_cost).collect()
 }
 
-/// The deferred record of what the quotas of `payers` are charged, which credit may have to take over later.
-/// `None` unless one of them is among the deferred `lines`, or if the order only moves tokens between plan
-/// and credit.
+/// The backlog entry that records what a plan's quotas are charged, so that credit can later pay any excess.
+/// `None` if no quota of `payers` is among the deferred `lines`, or if the order only moves tokens between
+/// plan and credit.
 fn of_plan<'c, 'p: 'c>(
     core: &Core,
     (order, payers): (&Order<'p>, Payers),

@@ -1,6 +1,10 @@
 //! `quota_mode`: a request passes as long as one of its limits with that rule has the tokens.
 //!
-//! Every attempt is all or nothing, so an admitted request was charged to at least one of them.
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting.
+//!
+//! An exhausted limit is *waived*: the next attempt does not enforce it. Each attempt is all or nothing, so
+//! an admitted request was charged to at least one `quota_mode` limit.
 
 use crate::judge::{self, View};
 use crate::line::{Fallback, Line, TakeTerms};
@@ -17,7 +21,8 @@ pub fn applies(order: &Order<'_>) -> bool {
     order.denying().any(is_waivable)
 }
 
-/// Waives the limits that do not fit. If none fits, those that may get a lease stay enforced.
+/// Returns terms that waive the `quota_mode` limits that do not fit. If none fits, those that may get a lease
+/// stay enforced. `None` if that would waive no limit, or all of them.
 pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
     let excused_lines = judge::excused_lines(order, views);
     let waivable = || order.lines.iter().enumerate().filter(|(_, line)| is_waivable(line));

@@ -1,9 +1,14 @@
-//! What a settlement changes if the store has lost its receipt with its data.
+//! The rules for a settlement whose receipt the store has lost together with its other data.
 //!
-//! The estimate may be in the Raft log already, and would be billed. So a higher cost is charged like a
-//! report. A lower cost is subtracted from the usage, as far as the lost data had counted any. The new bucket
-//! has no room for tokens that it never gave out, so the pool returns those once the member finds the
-//! difference.
+//! A *settlement* replaces a request's estimated cost with its actual cost. A *receipt* is the store's record
+//! of a request id, by which it recognizes a retry or a settlement. *Usage* is the count of tokens for
+//! billing, which the store keeps beside the bucket and reports to the Raft log. A *line* is the part of a
+//! request that concerns one limit.
+//!
+//! The estimate may be in the Raft log already, and would be billed. So if the actual cost is higher, the
+//! difference is charged unconditionally. If it is lower, the difference is subtracted from the usage, as far
+//! as the lost data had counted any. The store's new bucket is full and cannot take that refund. The pool
+//! returns those tokens instead, once the region's Raft node finds that usage and bucket differ.
 
 use crate::charge::LineCharge;
 use crate::line::Line;
@@ -31,13 +36,13 @@ pub fn are_likely(core: &Core, store: &impl Store) -> bool {
 pub enum SettlementOrigin {
     /// Directly from the caller, who can be told that the receipt is unknown.
     Caller,
-    /// From the backlog. The caller has been told already that it counts, so refunds go to the buckets that
-    /// may have room.
+    /// From the backlog of a store outage. The caller has already been told that the settlement counts, so
+    /// refunds go to the buckets that may have room.
     Backlog,
 }
 
-/// The part of a line that is still to be charged after [`refund`]. `has_refunded` says whether that took any
-/// refund out of the usage.
+/// The part of a line that must still be charged to the store after [`refund`] has run. `has_refunded` says
+/// whether that call subtracted anything from the usage.
 pub fn rest_of<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
     usage::label_if_unlabelled(&mut charge);
@@ -57,8 +62,8 @@ pub fn rest_of<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool
     }
 }
 
-/// Takes a settlement's refunds out of the usage once, under a receipt of their own. `None` if there is
-/// nothing to correct.
+/// Subtracts a settlement's refunds from the usage counts. The store call has a receipt id of its own, so
+/// that it counts only once. `None` if there is nothing to correct.
 pub async fn refund(
     core: &Core,
     store: &impl Store,
@@ -74,7 +79,8 @@ pub async fn refund(
     for line in lines.iter().filter(|line| line.cost().0 < 0) {
         let Some(counted) = line.counter.as_ref() else { continue };
         if counted.is_advance() {
-            // In the backlog an advance is a line of its own, which follows the line of its credit.
+            // What credit has paid in a quota's place is a separate line in the backlog, after the credit's
+            // own line.
             take.usage.extend(
                 usage::charge(line, None).map(|all| UsageCharge { cost: all.cost.max(-elsewhere), ..all }),
             );
@@ -82,8 +88,8 @@ pub async fn refund(
         }
         core.pool().refresh(line.policy.id, counted.bucket, BUDGET_AGE_MAX).await;
         let in_log = core.pool().usage_elsewhere(counted.bucket).ok_or(StoreError::Unavailable)?;
-        // Go by what was charged to this bucket, before the pool moved any of it between quota and credit.
-        // The pool moves that back.
+        // Use what was originally charged to this bucket, before the pool moved any of it between quota and
+        // credit. The pool undoes that move itself.
         elsewhere = in_log.used.saturating_sub(in_log.repaid).max(0);
         let is_recent = store.emptied_at().is_some_and(|at| clock::now() < at + RECOVERED_WITHIN);
         if is_recent && elsewhere < line.scale().count(-line.cost()) {

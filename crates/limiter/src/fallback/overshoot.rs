@@ -1,5 +1,8 @@
-//! `approximate`: a request that lacks tokens takes them from the region's overdraft, if the tenant has them
-//! elsewhere. A lease then repays it.
+//! `approximate` mode: a request that lacks tokens in this region is admitted at once if the tenant has them
+//! elsewhere. It spends the region's *overdraft*, which a later lease repays.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting.
 //!
 //! So the limit is exceeded only by what the region cannot know: what other regions have spent and not yet
 //! reported.
@@ -29,7 +32,7 @@ pub fn terms(order: &Order<'_>, views: &[View]) -> Option<Vec<TakeTerms>> {
     has_any.then_some(all)
 }
 
-/// The overdraft with which a line would fit.
+/// The overdraft that a denied line may use, if it would fit with that.
 pub fn source(line: &Line<'_>, view: &View) -> Option<TokenSource> {
     let stored = line.stored().filter(|_| is_within_overdraft(line))?;
     let funds = judge::funds_of(line, view);

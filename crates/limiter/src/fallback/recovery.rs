@@ -1,5 +1,10 @@
 //! Keeps a store that is back after an outage from denying requests only because of that outage.
 //!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting. The *store* is the region's
+//! Redis, or its in-memory substitute. The *backlog* holds the costs that were admitted while the store was
+//! down.
+//!
 //! | the bucket lacks tokens, because | the request passes if |
 //! | --- | --- |
 //! | its lease is gone, or the backlog has used it | the pool has them: it owes them until a lease comes |
@@ -18,13 +23,15 @@ use crate::steps::take::Retake;
 use quorate_quota::amount::Tokens;
 use quorate_store::Store;
 
-/// Adds the costs of these lines to this daemon's own count. Quotas with long windows are left out.
+/// Adds the costs of these lines to the daemon's in-memory count of admitted tokens, which decides after a
+/// data loss. Quotas with windows over a minute are left out.
 pub fn count<'c, 'p: 'c>(core: &Core, lines: impl Iterator<Item = &'c Line<'p>>) {
     for line in lines.filter(|line| is_short(line)) {
         core.recovery().count(&line.policy, line.bucket(), line.cost());
     }
 }
 
+/// Whether the line has a limit other than a quota whose window lasts over a minute.
 fn is_short(line: &Line<'_>) -> bool {
     line.is_limited() && line.window().is_none_or(|window| !window.is_budget())
 }
@@ -35,11 +42,12 @@ pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
     order.lines.iter().any(|line| line.is_counted_later()) && core.recovery().is_under_way(store)
 }
 
-/// Terms that make allowance for the outage, if they may admit a denied order.
+/// Relaxed terms for a denied order, which make up for the tokens that the outage has cost. `None` if they
+/// could not admit the order.
 ///
-/// Short limits get them at once, so that they do not wait for leases that were lost. Long quotas count on
-/// the pool only once the request `has_waited`, because an allotment that arrives during the call counts
-/// twice.
+/// Most limits get the relaxed terms at once, so that they do not wait for leases that were lost. Quotas with
+/// long windows count on the pool's tokens only once the request `has_waited`, because a lease that arrives
+/// during the store call would count twice.
 ///
 /// Lines that no lease would serve get their new terms first, and [keep them](Retake::On), so that the
 /// order's other lines can wait for leases. Their costs are added to `held`, and the caller calls this again
@@ -89,8 +97,8 @@ pub fn terms<'c>(
     may_all_pass.then_some(Retake::IfAdmitted(all, set_aside))
 }
 
-/// The tokens that leases will bring, beyond the store's answer. A region that decides alone has counted on
-/// them already.
+/// The tokens that leases will bring to the store, on top of the level in its answer. Zero if the region
+/// decides without the pool, since its terms include those tokens already.
 fn tokens_coming(line: &Line<'_>, view: &View) -> Tokens {
     if line.demand.is_none() || line.terms.is_alone() {
         return Tokens::ZERO;

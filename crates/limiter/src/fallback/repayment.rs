@@ -1,5 +1,8 @@
-//! Charges the store with what `on_store_failure: local` has admitted, for buckets that get no further
-//! request.
+//! A background task that charges the store with what the local buckets admitted during an outage. A request
+//! repays its own bucket's debt, so this is for buckets that get no further request.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. *Local buckets* are the in-memory buckets
+//! of `on_store_failure: local`.
 //!
 //! Otherwise their debts would fill the table of local buckets, which could then take no new bucket in the
 //! next outage.
@@ -28,9 +31,10 @@ pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     }
 }
 
-/// Drops the debts that have run out, and repays the others for as long as the store answers.
+/// Makes one pass over the local buckets' debts. Drops the expired ones, and repays the others for as long as
+/// the store answers.
 async fn pass(core: &Core, store: &impl Store) {
-    // A repayment without an answer may be charged twice, so a read goes first.
+    // A repayment that gets no answer may be charged twice, so first check with a read that the store is up.
     let (mut is_up, mut after) = (store.contains(Vec::new()).await.is_ok(), None);
     loop {
         let ((debtors, last), active) = (core.local_buckets().page(after, PAGE), core.active());
@@ -50,7 +54,8 @@ async fn pass(core: &Core, store: &impl Store) {
     }
 }
 
-/// The debtor's charge under the `active` policies, or as it was if they no longer have its bucket.
+/// The store call that repays a debt: built under the `active` policies, or the original charge if those no
+/// longer have its bucket.
 fn current_take(core: &Core, active: &ActivePolicies, debtor: &Debtor) -> Take {
     let charge = debtor.matched.and_then(|matched| matching::resolve(core, active, matched));
     match charge.filter(|charge| charge.is_limited() && charge.bucket() == debtor.charge.bucket()) {

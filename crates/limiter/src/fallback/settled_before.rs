@@ -1,8 +1,11 @@
-//! Keeps a settlement from counting again if its caller repeats it after a loss of data.
+//! Keeps a repeated settlement from being charged twice after the store has lost its data.
 //!
-//! Each daemon remembers its own settlements. After a loss it issues a *stand-in* receipt for each in the
-//! store, where the other daemons find it. The settlement of a lost receipt is charged under the same
-//! stand-in, and so counts once.
+//! A *settlement* replaces a request's estimated cost with its actual cost. A *receipt* is the store's record
+//! of a request id, by which it recognizes a retry or a settlement.
+//!
+//! Each daemon remembers the settlements that it has made. After a data loss it writes a *stand-in* receipt
+//! for each to the store, where the other daemons find it. A settlement whose receipt is lost is charged
+//! under the id of that stand-in, and so counts once.
 
 use crate::state::Core;
 use futures::future::join_all;
@@ -14,19 +17,22 @@ use quorate_store::{
 use std::convert::Infallible;
 use std::time::Duration;
 
-/// The most stand-ins in flight.
+/// The most stand-in receipts that are sent to the store concurrently.
 const PAGE: usize = 256;
 /// The pause between two checks of whether the store has lost its data.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The other daemons have found the new data and sent their stand-ins within this time.
+/// Within this time after a data loss, the region's other daemons have noticed it and sent their stand-in
+/// receipts.
 const REPORTED_WITHIN: Micros = Micros::seconds(3);
 
-/// The step that issues a stand-in for the lost receipt of a settlement.
+/// The store operation that issues a stand-in for a settlement's lost receipt. The stand-in's id is the
+/// receipt's id with all bits flipped.
 pub fn stand_in(step: ReceiptStep) -> ReceiptStep {
     ReceiptStep { id: ReceiptId(step.id.0.map(|byte| !byte)), action: ReceiptAction::Issue, ..step }
 }
 
-/// The earlier settlement of a receipt that the store lacks, if a daemon knows of one.
+/// Looks for an earlier settlement of a receipt that the store lacks: in this daemon's memory, and then among
+/// the stand-ins in the store.
 ///
 /// # Errors
 /// The store has failed, or the other daemons may not have sent their stand-ins yet.

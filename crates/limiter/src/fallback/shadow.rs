@@ -1,4 +1,8 @@
-//! Shadow policies, which must not delay a request.
+//! Charges shadow policies, which are evaluated but must neither deny nor delay a request.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting. The *store* is the region's
+//! Redis, or its in-memory substitute.
 //!
 //! An enforced charge that does not fit would wait for a lease. A shadow charge takes the tokens of that
 //! lease as a debt instead, and the lease pays the debt. The store decides, so that concurrent requests share
@@ -24,8 +28,8 @@ pub fn applies(order: &Order<'_>) -> bool {
     order.is_answered() && order.lines.iter().any(lacks_tokens)
 }
 
-/// The terms on which lines would fit after waiting, by their index. A line with nothing to take needs no
-/// further call of the store, and gets a waiver.
+/// For each shadow line that would have fitted after waiting for a lease: its index, and the terms that let
+/// it fit now. A line with nothing to charge is simply waived, which needs no further store call.
 pub fn terms(
     core: &Core,
     order: &Order<'_>,
@@ -46,7 +50,8 @@ pub fn terms(
             let is_in_time =
                 wait::may_fit_within(core, line, look::time_left(wait::time_allowed(line), deadline));
             let up_to = match line.is_permits() {
-                // The store's lease counts only up to the whole limit, wherever that lease is by now.
+                // The store caps lease and debt together at the whole limit, so it does not matter whether a
+                // lease has arrived yet.
                 true if line.policy.is_sole => line.policy.pool_capacity - funds.withheld,
                 true => funds.in_reach() + funds.overdraft - funds.here,
                 false => funds.in_reach() + funds.overdraft - (level - line.overdraft()),
@@ -63,15 +68,16 @@ pub fn terms(
     order.lines.iter().zip(views).enumerate().filter_map(one).collect()
 }
 
-/// The terms on which to charge shadow quotas that have enough left, although enforcement would have denied
-/// for want of a lease. The request has passed and is billed, so its cost must leave the balance.
+/// The terms for charging shadow quotas that have enough tokens left, but would have got no lease in time.
+/// The request has passed and is billed, so its cost must come off the balance.
 pub fn billing(order: &Order<'_>, views: &[View]) -> Vec<(usize, TakeTerms)> {
     let one = |(index, (line, view)): (usize, (&Line<'_>, &View))| {
         let is_billed = (line.counter.is_some() || line.policy.policy.is_prepaid())
             && order.outcome == OrderOutcome::Admitted;
         let level = line.stored().filter(|_| lacks_tokens(line) && is_billed)?.level - line.overdraft();
         let (cost, left) = (line.cost_to_take(), judge::funds_of(line, view).unspent());
-        // Enforcement would have denied a cost above the limit for good, whatever corrections have left.
+        // An enforced policy would always deny a cost above the limit, even if an operator's corrections have
+        // left more tokens than that.
         let is_covered = cost.is_positive() && cost <= left.min(line.size());
         is_covered.then_some((index, TakeTerms::owing(left - level, Fallback::Billing)))
     };

@@ -1,4 +1,8 @@
-//! Decides by `on_store_failure` while the store fails.
+//! Decides a request by its policies' `on_store_failure` while the store fails.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. *Local buckets* are the in-memory buckets of
+//! `on_store_failure: local`.
 
 use super::deferred;
 use crate::charge::{ChargeRule, LineCharge};
@@ -34,7 +38,7 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
         core.meter().fell_back(line.policy.id, &line.matched.bucket);
         line.policy.metrics.fell_back(line.policy.policy.on_store_failure);
     }
-    // The caller will send a report with an id again, and the local buckets could not recognize the repeat.
+    // The caller will resend a usage report that has an id, and the local buckets would charge it twice.
     let is_repeatable =
         order.step.is_some() && order.lines.iter().any(|line| line.rule == ChargeRule::Reported);
     let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;
@@ -60,12 +64,14 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
     }
 }
 
-/// Leaves the order without an answer, and on terms that need no store.
+/// Marks the order as failed in the store. Clears each line's last answer, and any terms that depend on the
+/// store.
 pub fn forget_answer(order: &mut Order<'_>, error: StoreError) {
     (order.outcome, order.receipt, order.in_flight) = (OrderOutcome::StoreDown(error), None, None);
     order.used.clear();
     for line in &mut order.lines {
-        // The store may hold the standing allotment already, so the local buckets must not add it.
+        // The store may already hold the region's automatic lease for this window, so the local buckets must
+        // not add it again.
         *line = line.with(LineCharge { standing: Tokens::ZERO, ..LineCharge::clone(line) });
         line.note(None);
         if line.terms.is_alone() {

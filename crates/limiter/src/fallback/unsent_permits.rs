@@ -1,7 +1,11 @@
-//! Tells a store that is back which permits were held or released without it.
+//! After an outage of the store, tells it which permits were acquired or released meanwhile.
 //!
-//! Each change of a permit is kept as a *note*, which can be sent any number of times. A request first sends
-//! the notes of its own buckets, so that its caller finds the permits as it has left them.
+//! The *store* is the region's Redis, or its in-memory substitute. A *permit* is one slot of a concurrency
+//! limit.
+//!
+//! Each change of a permit is kept as a *note*, which is safe to send any number of times. A request first
+//! sends the notes of its own buckets, so that the store knows of its caller's earlier acquisitions and
+//! releases.
 
 use super::alone;
 use crate::policy::active::ActivePolicies;
@@ -39,7 +43,7 @@ pub async fn run(core: &Core, store: &impl Store) -> Infallible {
     }
 }
 
-/// Sends the notes of these buckets that the store has never had.
+/// Sends these buckets' permit notes that have not reached the store yet.
 ///
 /// # Errors
 /// The store has failed.

@@ -1,4 +1,10 @@
-//! Computes the [`Funds`] of a token bucket that has a pool.
+//! Computes the [`Funds`] of a token bucket that has a pool: where its tokens are, and when more will come.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *view* is what the region knows of a
+//! bucket beyond the store's answer, such as the pool's level. The *reserve* is the part of a limit that a
+//! region may spend without a lease. The *reach* is the tokens that the region could get from the pool and
+//! from other regions. *Withheld* tokens count as spent after a data loss or a policy change, although they
+//! may not be.
 
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket, Turns};
@@ -19,8 +25,8 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
         None => connected(line, stored, view, own),
     };
     let largest_cost = policy.settled_cap().max(line.max_level()).max(stored.cap);
-    // After a data loss, the lost lease may have held the whole limit. Only the reserve counts as lost if the
-    // pool knows of no such lease, or if the bucket refills slowly, since its leases are then small.
+    // After a data loss, the lost lease may have held the whole limit. Only the reserve counts as lost in two
+    // cases: the pool knows of no lost lease, or the bucket refills slowly, which makes its leases small.
     let knows_none = |reach: Reach| {
         reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
     };
@@ -35,14 +41,16 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
     Funds { largest_cost, withheld: withheld.max(unsettled), ..funds }
 }
 
-/// Funds with only the reset time and the time until full, for a tenant whose whole limit is at this `level`.
+/// Funds in which only `reset` and `until_full` are set, computed from the bucket's `level` in all regions
+/// together.
 fn with_level(line: &Line<'_>, level: Tokens) -> Funds {
     let whole = line.policy.whole_shape();
     let refill = IdleBucket { level: level.min(whole.cap), rate: whole.rate(), cap: whole.cap };
     Funds { reset: refill.until_next_token(), until_full: refill.time_for(whole.cap), ..Funds::default() }
 }
 
-/// The funds while the region can get leases. `own` is its bucket in the store, without the overdraft.
+/// The funds while the region can get leases. `own` is the region's bucket in the store, without its
+/// overdraft.
 fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let (here, leased) = (own.level, stored.cap - line.policy.shape.cap);
     let reach = view.recent_reach();
@@ -66,8 +74,8 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     let may_shrink =
         leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(UNEVEN_FOR);
     let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
-    // An overloaded region may leave tokens to the other regions. It must not then use its overdraft against
-    // their reserves.
+    // An overloaded region may have to leave tokens to the other regions. It must then not spend its
+    // overdraft on the assumption that their reserves are unspent.
     let unseen_reserves =
         if maybe_leasable < Tokens::ZERO { Tokens::ZERO } else { view.unseen_elsewhere(line) };
     Funds {
@@ -88,10 +96,10 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
-    // Another region's idle lease may be full and waste refill for `UNEVEN_FOR` before it is returned, so the
-    // forecast starts that much lower. But if the bucket refills fast enough for regions to take turns, a
-    // caller who retries too late misses its turn. Then the forecast is lowered at most by the other regions'
-    // reserves.
+    // Another region's idle lease may be full, and waste refill for `UNEVEN_FOR` before it is returned. So
+    // the forecast starts that much lower. The exception is a bucket that refills so fast that regions take
+    // turns with it, where a late retry would miss the turn. Its forecast is lowered by at most the other
+    // regions' reserves.
     let (cost, lost) = (level_needed(line), rate.during(UNEVEN_FOR));
     let is_shared = view.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
     let lost = match rate.during(TURNS_WITHIN) < cost {
@@ -116,14 +124,14 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     }))
 }
 
-/// The level that the bucket needs in all regions together for the line's retry to pass: its cost plus its
-/// floor.
+/// The level that the bucket needs in all regions together for the line's retry to pass: the cost, plus the
+/// tokens that it must leave to other classes and tenants.
 fn level_needed(line: &Line<'_>) -> Tokens {
     line.cost_to_judge() + line.kept_back().map_or(Tokens::ZERO, |kept| kept.everywhere())
 }
 
-/// How long the cost cannot fit because the region's lease is emptier than the rest of the bucket, and has
-/// yet to be rebalanced. Until then, the rest of the bucket refills only as far as it has room.
+/// How long the cost must wait for the region's lease to be rebalanced, if that lease is emptier than the
+/// rest of the bucket. Until then, the rest of the bucket refills only as far as it has room.
 fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Micros {
     let Some(reach) = view.reach() else { return Micros::ZERO };
     let level = level + reach.room(own.cap - line.policy.shape.cap, view.last_request);
@@ -131,10 +139,10 @@ fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> M
     time.unwrap_or_default().min(UNEVEN_FOR)
 }
 
-/// Forecasts the tokens in reach under `on_partition: keep`, where the region never returns a part of its
-/// lease. What is spent of that part refills only at that part's rate. The forecast assumes that the rest of
-/// the bucket is full, and that the next lease request keeps all that it may. `None` if nothing is spent of a
-/// kept part.
+/// Forecasts the tokens in reach under `on_partition: keep`. The region then never returns one part of its
+/// lease, and tokens spent from that part refill only at that part's rate. The forecast assumes that the rest
+/// of the bucket is full, and that the next lease request keeps all that it may. `None` if no such part has
+/// been spent from.
 fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     let policy = &*line.policy;
     let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(KEPT_PERCENT));
@@ -145,7 +153,7 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     (is_kept && rate.is_positive()).then_some(IdleBucket { level, rate, cap: Tokens::MAX })
 }
 
-/// The funds while no lease can come. All that the tenant has left outside the store is stranded.
+/// The funds while no lease can come. All of the tenant's tokens outside the store then count as `stranded`.
 fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let lacks_here = stored.cap - stored.level - view.losses.of_reserve;
     let stranded_before = view.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
@@ -162,16 +170,16 @@ fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) 
     }
 }
 
-/// The funds of a bucket on which other regions are in debt. The denial ends once the cost fits, and either
-/// the debtors have refilled or this bucket covers their debt.
+/// The funds of a bucket on which other regions are in debt. A denial lasts until the cost fits and the debt
+/// is gone or covered: either those regions have refilled, or this region's bucket holds as much as they owe.
 fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: UncoveredDebt) -> Funds {
-    // Before the pool has tokens again, the refill also pays the debts within the debtors' overdraft, and
-    // fills their reserves.
+    // The pool gets tokens again only after the refill has paid all debts, including those within the
+    // debtors' overdraft, and has filled the debtors' reserves.
     let all_debts = view.recent_reach().map_or(debt.tokens, |reach| -reach.balance());
     let reserve = view.reach().map_or(line.policy.share.burst, |reach| reach.details().debtor_reserve);
     let needs_pool = line.cost_to_judge() > own.level.min(line.policy.share.burst);
-    // On a replica, `debt` may be up to a second older than the reading of the reach, which therefore caps
-    // it.
+    // On a replica, `debt` may be up to a second older than the reach, so cap it by the debts that the reach
+    // shows.
     let owed = if needs_pool { all_debts + reserve } else { debt.tokens.min(all_debts.or_zero()) };
     // The debtors claim the refill of the pool and of all leases, and it takes a while to return to this
     // region. The refill of their own reserves never comes here.
@@ -183,8 +191,8 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
     Funds { here: own.level, leasable, growth, ..with_level(line, own.level + leasable) }
 }
 
-/// How many tokens of the whole limit are used up, as far as this region knows. `own` is its bucket in the
-/// store, and `lasted` is how long it has been cut off.
+/// How many tokens of the whole limit are used up, as far as this region knows. `own` is the region's bucket
+/// in the store, and `lasted` is how long the region has been cut off from the pool.
 pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
@@ -196,7 +204,7 @@ pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros
         most += (-own.level).or_zero();
     }
     if has_lease && own.cap > policy.shape.cap {
-        // Add the spent burst that the store has returned, and that the pool has not heard of yet.
+        // Include spent capacity that the store has handed back, but that the pool has not heard of yet.
         outside = reach.room(own.cap - policy.shape.cap, view.last_request);
     }
     // Once the lease has ended, the store no longer shows what was spent of it.
@@ -209,7 +217,7 @@ pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros
     (after(outside, age.max(lasted)) + here).min(after(most, lasted))
 }
 
-/// What the pool and the other regions can take of a refund that has overflowed the region's bucket.
+/// How many tokens the pool and the other regions have room for, if a refund overflows this region's bucket.
 pub(super) fn room_elsewhere(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Tokens {
     let leased = stored.cap - line.policy.shape.cap;
     if let Some(outside) = view.outside_sole_store(line) {

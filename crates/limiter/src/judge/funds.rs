@@ -1,4 +1,9 @@
-//! Where a tenant's tokens are, and the rules that turn them into a verdict.
+//! `Funds` says where a bucket's tokens are, as one region sees them. This file also has the rules that turn
+//! funds into a verdict.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *reserve* is the part of a limit that
+//! a region may spend without a lease. The *overdraft* is the extra tokens that `approximate` mode lets a
+//! region spend before it has leased them.
 
 use super::growth::{Growth, IdleBucket};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -19,8 +24,8 @@ pub(super) fn retry_in_fault(by_itself: Option<Micros>) -> Micros {
 /// The tokens of one bucket, divided by how surely a request can get them. The amounts from `here` to
 /// `withheld` do not overlap, and can be added. Some depend on the cost.
 ///
-/// `leasable` and `maybe_leasable` are apart because `remaining` must not overstate, and a guess must not
-/// deny.
+/// `leasable` is certain and `maybe_leasable` is not. The verdict's `remaining` counts only the first, so
+/// that it never overstates. A denial counts both, so that a guess never denies.
 #[derive(Clone, Debug, Default)]
 pub struct Funds {
     /// Tokens in the region's store, without its overdraft. Negative in debt.
@@ -30,9 +35,10 @@ pub struct Funds {
     /// Tokens that are on their way to the store, or that other regions may return. Negative if the region
     /// leaves some of `leasable` to other regions.
     pub maybe_leasable: Tokens,
-    /// Tokens that are the tenant's, but out of the region's reach. Never negative.
+    /// Tokens that the tenant has not spent, but that a fault keeps from this region. Never negative.
     pub stranded: Tokens,
-    /// Tokens that count as spent, although the tenant may not have spent them. Never negative.
+    /// Tokens that count as spent after a data loss or a policy change, although the tenant may not have
+    /// spent them. Never negative.
     pub withheld: Tokens,
     /// Tokens in reach that the request must leave to other classes and tenants. They are not included in
     /// `here`, `leasable` or the other amounts.
@@ -40,14 +46,15 @@ pub struct Funds {
     /// The reserves of other regions, as far as nothing shows them to be spent. For a quota, `maybe_leasable`
     /// includes them.
     pub unseen_reserves: Tokens,
-    /// The overdraft that may be spent against `unseen_reserves`, on top of a lease.
+    /// The overdraft that may be spent on top of a lease, on the assumption that `unseen_reserves` are
+    /// unspent.
     pub overdraft: Tokens,
     /// The largest cost that can ever pass.
     pub largest_cost: Tokens,
     /// What to expect of a lease request. `None` if no lease can come.
     pub lease: Option<ExpectedLease>,
-    /// Whether the store is down and the local buckets decide. A denial for stranded tokens then has the
-    /// reason `store_unavailable`.
+    /// Whether the store is down, so that the in-memory buckets of `on_store_failure: local` decide. A denial
+    /// for stranded tokens then has the reason `store_unavailable`.
     pub is_store_down: bool,
     /// Whether callers read `remaining` as a prepaid balance, so that it must include tokens that a fault
     /// puts out of reach.
@@ -62,7 +69,7 @@ pub struct Funds {
     pub until_full: Option<Micros>,
 }
 
-/// What to expect of a lease request.
+/// How long a lease request will take, and what may keep it from bringing tokens.
 #[derive(Clone, Copy, Debug)]
 pub struct ExpectedLease {
     /// The usual time until a lease request is answered.
@@ -71,12 +78,12 @@ pub struct ExpectedLease {
     pub from_others: Tokens,
     /// Tokens that the tenant's requests in other regions are waiting for, and may yet leave unspent.
     pub contested: Tokens,
-    /// Whether the pool has refused tokens that seem to be in reach, which means that the tenant's other
-    /// requests have them.
+    /// Whether the pool has refused tokens that seemed available. The tenant's other requests must then have
+    /// taken them.
     pub is_taken_by_others: bool,
 }
 
-/// What a charge that did not fit asks for.
+/// The tokens needed by a charge that did not fit.
 #[derive(Clone, Copy, Debug)]
 pub struct UnmetCharge {
     /// The tokens that the charge needs now. This leaves out an unconditional cost, which the store has taken
@@ -113,8 +120,8 @@ impl Funds {
         self.in_reach() + self.stranded
     }
 
-    /// The tenant's remaining tokens, up to which the region may use its overdraft: those that `remaining`
-    /// shows, plus the unseen reserves. A region that can get no lease goes by what it last knew.
+    /// The tenant's remaining tokens, which cap the region's use of its overdraft: those that `remaining`
+    /// shows, plus `unseen_reserves`. A region that can get no lease uses its last known total.
     #[must_use]
     pub fn known_left(&self) -> Tokens {
         let left = if self.lease.is_some() {
@@ -131,8 +138,8 @@ impl Funds {
         self.lease.is_some() && cost <= self.in_reach() + self.overdraft
     }
 
-    /// Caps the stranded and withheld tokens, so that they do not raise the total above the tokens that the
-    /// tenant has `left`.
+    /// Caps `stranded` and `withheld`, so that they do not raise the sum of all amounts above the tokens that
+    /// the tenant has `left`.
     pub(super) fn at_most(mut self, left: Tokens) -> Self {
         self.stranded = self.stranded.min(left - self.in_reach()).or_zero();
         self.withheld = self.withheld.min(left - self.unspent()).or_zero();
@@ -183,8 +190,8 @@ impl Funds {
                     // rest.
                     left = left.min(unmet.retry_cost - Tokens(1));
                 }
-                // If `remaining` leaves out tokens that the retry will find, it grows by the retry time at
-                // the latest.
+                // If `remaining` leaves out tokens that the retry will find, then `remaining` grows by the
+                // retry time. So `reset` must be no later.
                 let grows = reason == Reason::NoLease || left < self.here + self.leasable;
                 if let Some(retry) = retry.filter(|_| self.kept_back.is_positive()) {
                     verdict.reset = retry;
@@ -197,8 +204,9 @@ impl Funds {
         verdict
     }
 
-    /// Why a charge does not fit, and when to retry. Tries the tokens in reach, then the stranded, the
-    /// withheld and those kept back. The first kind that covers the cost gives the reason.
+    /// Why a charge does not fit, and when to retry. The reason depends on which tokens would cover the cost.
+    /// They are tried in this order: those that the region has or can lease, then `stranded`, `withheld` and
+    /// `kept_back`.
     fn reason_and_retry(&self, unmet: UnmetCharge) -> (Reason, Option<Micros>) {
         if unmet.retry_cost > self.largest_cost {
             return (Reason::OverLimit, None);
@@ -208,7 +216,8 @@ impl Funds {
             |time: Option<Micros>| time.into_iter().chain(by_itself).min().map(|time| time.max(Micros(1)));
         let lease = self.lease.filter(|lease| !lease.is_taken_by_others);
         if let Some(lease) = lease.filter(|_| unmet.needed_now <= self.in_reach() + self.overdraft) {
-            // A lease often takes longer than usual, and a return from another region takes two more.
+            // Allow twice the usual lease time, since a lease is often late. Allow four times if another
+            // region must first return tokens.
             let trips =
                 if unmet.needed_now <= self.in_reach() + self.overdraft - lease.from_others { 2 } else { 4 };
             return (Reason::NoLease, sooner(Some(lease.time.mul_div(trips, 1).min(FAULT_RETRY_MAX))));

@@ -1,4 +1,7 @@
 //! Predicts when a bucket will have enough tokens for a cost, which gives retry times.
+//!
+//! A *slot* is the place that one admitted token occupies in a sliding window. A request's *floor* is the
+//! tokens that it must leave in the bucket for other priority classes and tenants.
 
 use quorate_bugs::{Bug, planted};
 use quorate_pool::Turn;
@@ -6,9 +9,10 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::Forecast;
 use quorate_quota::policy::Floor;
 
-/// A retry that is due this shortly before a turn ends would arrive after it.
+/// Regions may take turns at a small bucket's refill. A retry that is due this shortly before the region's
+/// turn ends would arrive too late.
 const TURN_MARGIN: Micros = Micros::millis(20);
-/// The precision of the search for a retry time. Callers are told none more exactly.
+/// The precision of the search for a retry time. Callers get retry times in whole milliseconds at best.
 const RETRY_STEP: Micros = Micros::millis(1);
 
 /// A forecast of when a cost will fit.
@@ -22,7 +26,7 @@ pub enum Growth {
     Rate(IdleBucket, Micros),
     /// The cost fits at the later of the two forecasts' times.
     Both(Box<[Growth; 2]>),
-    /// The cost fits by the refill of a bucket that regions take turns with.
+    /// The cost fits once the region has had enough of a refill that goes to one region at a time.
     Turns(Box<Turns>),
     /// The cost fits once enough slots of a sliding limit have freed.
     Forecast(Box<FreeingSlots>),
@@ -37,7 +41,7 @@ pub struct AboveFloor {
     pub floor: Floor,
     /// The burst from which the floor is computed.
     pub size: Tokens,
-    /// The tokens of that burst that `growth` does not include.
+    /// The tokens outside the bucket that `growth` forecasts, which count towards the floor.
     pub outside: Tokens,
 }
 
@@ -53,7 +57,7 @@ pub struct IdleBucket {
 #[derive(Clone, Debug)]
 pub struct Turns {
     pub turn: Turn,
-    /// The region's bucket, if it has the turn's lease already.
+    /// The region's bucket, if the region already holds the lease for its turn.
     pub leased: Option<IdleBucket>,
     /// The tokens that the region keeps between turns.
     pub kept: Tokens,
@@ -68,8 +72,8 @@ pub struct Turns {
 pub struct FreeingSlots {
     /// The slots that are free now.
     pub level: Tokens,
-    /// When other regions' slots come into reach. `everywhere` adds the region's own slots. Both forecasts
-    /// are `age` old.
+    /// When the slots that other regions occupy become available to this region. `everywhere` adds the
+    /// region's own slots. Both forecasts are `age` old.
     pub elsewhere: Forecast,
     pub everywhere: Forecast,
     pub age: Micros,
@@ -105,7 +109,7 @@ impl Growth {
         }
     }
 
-    /// The time until a `cost` fits, or `None` if it never does this way.
+    /// The time until a `cost` fits, or `None` if it never does by this forecast.
     pub fn time_for(&self, cost: Tokens) -> Option<Micros> {
         match self {
             Self::Never => None,
@@ -123,6 +127,7 @@ impl Growth {
         }
     }
 
+    /// Whether the forecast is for a refill that goes to one region at a time.
     pub fn is_by_turns(&self) -> bool {
         matches!(self, Self::Turns(_))
             || matches!(self, Self::AboveFloor(above) if above.growth.is_by_turns())

@@ -1,5 +1,8 @@
-//! Computes the [`Funds`] of permits that have a pool. Nobody knows when a holder releases one, so retry
-//! times are short.
+//! Computes the [`Funds`] of a concurrency limit that has a pool: where its free permits (slots) are. Nobody
+//! knows when a holder will release a permit, so retry times are short.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *view* is what the region knows of a
+//! bucket beyond the store's answer, such as the pool's level.
 
 use super::funds::{ExpectedLease, Funds};
 use super::view::View;
@@ -30,8 +33,8 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
         ..Funds::default()
     };
     if view.is_blocked {
-        // If the store has denied a cost that its level covers, its lease is about to end. Those permits are
-        // stranded too.
+        // If the store has denied a cost although it has enough free permits, the region's lease is about to
+        // end. Those free permits count as stranded too.
         let free_here = if line.cost_to_judge() <= stored.level { Tokens::ZERO } else { stored.level };
         return Funds { stranded: (line.size() - stored.in_use - free_here - lost_here).or_zero(), ..funds };
     }
@@ -47,7 +50,8 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
             ..funds
         };
     }
-    // The pool counts a lease before the store has it, and the store's answer may be older than a return.
+    // Correct for permits in transit. The pool counts a lease before the store has it, and the store's answer
+    // may predate a return to the pool.
     let moving = (held - here - stored.in_use).max(-here.or_zero());
     let leasable = if view.reach_reading.is_some() { (in_pool + moving).or_zero() } else { in_pool };
     let maybe_leasable =
@@ -57,7 +61,8 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
     Funds { here, leasable, maybe_leasable, stranded: reach.details().stranded, lease: Some(lease), ..funds }
 }
 
-/// The funds of a region that decides alone. Its store has answered by the whole limit.
+/// The funds of a concurrency limit while the region decides without the pool. The store has then applied the
+/// whole limit.
 pub fn alone(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let is_lost = view.losses.is_within(span) && !line.is_counted_later();
     Funds {

@@ -1,4 +1,8 @@
-//! Computes the [`Funds`] of a fixed-window quota, or of prepaid credit.
+//! Computes the [`Funds`] of a fixed-window quota or of prepaid credit: where its unspent tokens are.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *view* is what the region knows of a
+//! bucket beyond the store's answer, such as the pool's level. An *allotment* is a region's lease of a quota.
+//! *Withheld* tokens count as spent after a data loss or a policy change, although they may not be.
 
 use super::funds::{ExpectedLease, Funds};
 use super::growth::Growth;
@@ -44,8 +48,8 @@ pub fn funds(
     funds
 }
 
-/// The withheld tokens on top of these `funds`: they count as spent, although the tenant may not have spent
-/// them. The usage in all regions (`used`) caps them, if it is known.
+/// The withheld tokens that come on top of these `funds`. If the usage in all regions (`used`) is known, it
+/// caps them.
 pub fn withheld_beside(
     funds: &Funds,
     line: &Line<'_>,
@@ -106,8 +110,8 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
     }
 }
 
-/// The funds of a quota on which other regions are in debt. This region may have returned more than that
-/// debt, in a lease request that the pool has yet to answer.
+/// The funds of a quota on which other regions are in debt. This region may already have returned more tokens
+/// than that debt, in a lease request that the pool has yet to answer.
 fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) -> Funds {
     let beyond_debt = |reach: Reach| reach.balance_beside(allotted) + line.owed;
     match view.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
@@ -141,8 +145,8 @@ fn outside_by_usage(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     (line.size() - used - line.policy.share.burst - allotted).or_zero()
 }
 
-/// The most tokens that the pool and the other regions have. `None` if the region has never read the bucket's
-/// ledger.
+/// An upper bound on the tokens in the pool and in the other regions. `None` if the region has never read the
+/// pool's state of this bucket.
 fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Tokens> {
     let Some(reach) = view.reach() else { return Some(view.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
@@ -150,8 +154,8 @@ fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Token
     Some(if line.counter.is_some() { most.min(reach.balance_beside(allotted)) } else { most })
 }
 
-/// A guess of the tokens in the pool and the other regions, for a region that is cut off and has read no
-/// ledger.
+/// A guess of the tokens in the pool and in the other regions, for a region that is cut off and has never
+/// read the pool's state of this bucket.
 fn guessed_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     match view.is_replica {
         false => view.level.or(view.old_level).unwrap_or_default(),
@@ -164,16 +168,16 @@ fn withheld(line: &Line<'_>, view: &View, knows_usage: bool) -> Tokens {
     let of_every_bucket = view.losses.of_every_bucket(line);
     let goes_by_usage = knows_usage && line.policy.pooled && view.losses.part.is_some();
     match view.reach() {
-        // All allotments to lost data may be withheld. The caller caps that by the usage, which tells how
-        // much was spent, unless an operator has corrected the window.
+        // Any allotment that was in the store's lost data may be withheld. The calling function caps that by
+        // the usage, which shows what was really spent unless an operator has corrected the window.
         Some(reach) if goes_by_usage && reach.details().corrected == Tokens::ZERO => {
             reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
         }
         None if goes_by_usage => Tokens::MAX,
         // Go by the reach, which shows a data loss before the lease loop has added it to `view.losses`.
         Some(reach) => reach.out_of_reach(),
-        // The pool lists a policy as withholding while any customer's window lacks tokens. This window may
-        // have begun later, so count only what the region's own share lacks.
+        // The pool marks the whole policy as withholding while any customer's window lacks tokens. This
+        // bucket's window may have begun after the loss, so count only what the region's own share lacks.
         None => {
             let unmoved = (line.policy.settled_share.cap() - line.share().cap()).or_zero();
             of_every_bucket.min(view.losses.of_reserve + unmoved)

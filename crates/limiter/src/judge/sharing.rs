@@ -1,4 +1,8 @@
-//! Reduces a bucket's funds by what `yield`, `fair_by` and a pause keep from a request.
+//! Adjusts a verdict for a bucket with `yield`, `fair_by` or a pause.
+//!
+//! A bucket's *funds* are its tokens, grouped by how surely a request can get them. A request's *floor* is
+//! the tokens that it must leave in the bucket for other priority classes and tenants. The *store* is the
+//! region's Redis, or its in-memory substitute.
 
 use super::funds::Funds;
 use super::growth::{AboveFloor, Growth};
@@ -8,8 +12,8 @@ use crate::fair_share::{KeptBack, Paused};
 use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 
-/// The `funds` less the floor that the request must leave. Outside the store too, only the tokens above the
-/// whole bucket's floor count.
+/// The `funds` less the floor that the request must leave. The store's tokens are reduced by the store's part
+/// of the floor, and the tokens elsewhere by the rest.
 pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswer, view: &View) -> Funds {
     if !kept.everywhere().is_positive() {
         return funds;
@@ -59,7 +63,7 @@ pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -
             line.window_left()
         }
         (Some(_), ChargeKind::Quota(_)) => None,
-        // The store was asked to leave the cost, so its wait is the right one. It reports none while a data
+        // The store was asked when the retry's cost would fit, so use its answer. It gives none while a data
         // loss caps the region's share.
         (Some(funds), ChargeKind::Count(..)) if line.cost_of_retry().is_some() => {
             let until_fits = line.stored().and_then(|stored| stored.until_fits);

@@ -1,6 +1,11 @@
 //! Computes the [`Funds`] of a sliding limit that has a pool. An admitted token occupies a *slot* for one
 //! window. The store knows when the region's own slots become free, and the pool forecasts that for the other
 //! regions.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *view* is what the region knows of a
+//! bucket beyond the store's answer, such as the pool's level. The *reserve* is the part of a limit that a
+//! region may spend without a lease. The *overdraft* is the extra tokens that `approximate` mode lets a
+//! region spend before it has leased them.
 
 use super::funds::Funds;
 use super::growth::{FreeingSlots, Growth};
@@ -83,8 +88,7 @@ impl SlidingBucket<'_> {
                 }
             }
             _ => {
-                // A region claims slots for the whole cost of a request, so no overdraft comes on top of a
-                // lease.
+                // A lease must cover the whole cost of a request, so the overdraft cannot be added to it.
                 let unseen_reserves =
                     (self.unused() - own.here - outside - funds.stranded - funds.withheld).or_zero();
                 Funds { leasable: outside, unseen_reserves, lease: Some(view.lease(line)), ..funds }
@@ -93,8 +97,8 @@ impl SlidingBucket<'_> {
         funds.at_most(self.unused())
     }
 
-    /// Forecasts when enough slots will be free. The pool's forecast of this region's slots may be old, so if
-    /// none can come from elsewhere, the wait that the store has reported must have passed too.
+    /// Forecasts when enough slots will be free. The pool's forecast of this region's slots may be old. So if
+    /// no slots can come from other regions, the wait is at least the one that the store has reported.
     fn growth(&self, freeing: FreeingSlots) -> Growth {
         let here = self.stored.level - self.line.policy.share.overdraft;
         let has_all = freeing.level <= here && freeing.elsewhere.end() <= self.age;
@@ -105,8 +109,8 @@ impl SlidingBucket<'_> {
         }
     }
 
-    /// The largest cost that can pass. Slots are claimed for a whole request, so a cost can use the reserve
-    /// with either the pool or the overdraft, but not both.
+    /// The largest cost that can pass. A lease must cover a whole request, so a cost can use the reserve with
+    /// either the pool or the overdraft, but not with both.
     fn largest_cost(&self) -> Tokens {
         let policy = &*self.line.policy;
         let with = |share: Share, pool: Tokens| share.burst + pool.max(share.overdraft);
@@ -143,8 +147,8 @@ impl SlidingBucket<'_> {
             let reserve = line.policy.share.burst - self.lost_here().burst;
             (reserve + prospect.leasable + gained - self.occupied_here(), &prospect.gains)
         };
-        // The region may have occupied slots again since it sent its forecast, so none frees before the
-        // store's next.
+        // The region may have occupied slots again since it sent its forecast. So assume that no slot frees
+        // before the store's `next_free`.
         let here = prospect.here.converted(|at| if at > age { at.max(age + stored.next_free) } else { at });
         let debt = view.debt.filter(|_| line.has_remote_debt());
         let is_intact = prospect.stranded + prospect.lost == Tokens::ZERO

@@ -1,5 +1,9 @@
 //! The funds of a limit that the region has to itself: a `split` share, an override, the local bucket of a
 //! region that is cut off, or the in-memory bucket of `on_store_failure: local`.
+//!
+//! A bucket's *funds* are its tokens, grouped by how surely a request can get them. The *store* is the
+//! region's Redis, or its in-memory substitute. The *reserve* is the part of a limit that a region may spend
+//! without a lease.
 
 use super::funds::Funds;
 use super::growth::{Growth, IdleBucket};
@@ -32,7 +36,8 @@ pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     }
 }
 
-/// The funds of permits or a sliding limit in `split`, or of a sliding limit in the local buckets.
+/// The funds of a concurrency limit or a sliding limit in `split` mode. Also those of a sliding limit that is
+/// decided in memory while the store is down.
 pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
     let is_lost = view.losses.is_within(span) && !line.policy.policy.counts_permits_later();
@@ -48,9 +53,9 @@ pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros
     }
 }
 
-/// The funds of a local bucket while the store is down. The bucket knows only what was admitted during the
-/// outage, which has `lasted` this long. It holds the other tokens back, since the store may have admitted
-/// them before.
+/// The funds of an in-memory bucket while the store is down. The bucket knows only what was admitted during
+/// the outage, which has `lasted` this long. Tokens that the store may have admitted before the outage count
+/// as stranded.
 pub fn of_local_buckets(line: &Line<'_>, stored: &StoreAnswer, lasted: Micros) -> Funds {
     let (share, none) = (line.share(), View::default());
     let span =

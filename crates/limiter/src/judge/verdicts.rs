@@ -1,4 +1,9 @@
-//! The verdict on each line of an order.
+//! Computes the verdict on each limit that a request matches.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. A *view* is what the region knows of a bucket beyond
+//! the store's answer, such as the pool's level. A bucket's *funds* are its tokens, grouped by how surely a
+//! request can get them.
 
 use super::funds::{Funds, UnmetCharge, retry_in_fault};
 use super::view::View;
@@ -10,13 +15,13 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::policy::OnStoreFailure;
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
-/// The funds of a line. A line without an answer has none.
+/// The funds of a line's bucket. They are empty if the store has not answered for the line.
 pub fn funds_of(line: &Line<'_>, view: &View) -> Funds {
     line.stored().map_or_else(Funds::default, |stored| funds(line, stored, view, None))
 }
 
-/// The most that the tenant may have left of a quota, in any region and with what is withheld. `used_here` is
-/// the store's count of its usage.
+/// An upper bound on the tokens that the tenant has left of a quota in all regions. It includes tokens that
+/// only count as spent after a data loss. `used_here` is the usage count in this region's store.
 pub fn left_of(line: &Line<'_>, view: &View, used_here: Option<i64>) -> Tokens {
     let Some(stored) = line.stored() else { return Tokens::ZERO };
     let used = view.used_everywhere(used_here);
@@ -62,14 +67,14 @@ fn whole_funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, used: Option<
     Funds { largest_cost: funds.largest_cost.min(line.ceiling()), ..funds }
 }
 
-/// For each line, whether it counts as fitting although it did not.
+/// For each line, whether to report it as fitting although it did not fit.
 ///
-/// If one limit denies a request for certain, the others do not wait for their leases. Those that a lease
-/// would have served are excused, so that the answer names the right limit.
+/// If one limit denies a request for certain, the other limits do not wait for their leases. Those that a
+/// lease would have served are reported as fitting, so that the answer names the right limit.
 pub fn excused_lines(order: &Order<'_>, views: &[View]) -> Vec<bool> {
     let is_leasable = |(line, view): (&Line<'_>, &View)| {
         // Where only one region serves, the pool grants all that it has. So unless other requests took the
-        // tokens, it was another line that ended this line's wait.
+        // tokens, this line's wait failed only because of another line.
         let was_refused = line.was_refused() && (line.waited == Waited::Outbid || !line.policy.is_sole);
         let may_wait = line.denies() && line.may_wait() && !was_refused;
         may_wait && funds_of(line, view).lease_covers(line.cost_to_take())
@@ -134,8 +139,8 @@ pub fn verdict_of(
     // The sum may be negative: the store may count a refund of lost usage before the log has that usage.
     verdict.used = used.filter(|_| !line.is_meter()).map(|used| used.max(0));
     verdict.is_override = line.is_override();
-    // After a data loss the store presumes tokens spent. If recovery has waived that, the true count is
-    // unknown.
+    // After a data loss the store presumes tokens spent. If the request passed despite that, the true count
+    // is unknown.
     verdict.is_count_unknown |= line.terms.waiver == Some(Fallback::Recovery) && !line.fits();
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
     if let Some(pause) = line.paused() {
@@ -145,9 +150,9 @@ pub fn verdict_of(
     if line.is_suspended { verdict.suspended() } else { verdict }
 }
 
-/// Corrects the store's answer for a line that only asks whether the tenant is in debt. Returns whether the
-/// tenant is free of debt, or `None` to keep the store's answer. The store went by an earlier level of the
-/// pool, and tokens may have moved since. This never changes whether a check is admitted.
+/// For a line that only asks whether the tenant is in debt: returns whether the tenant is free of debt, or
+/// `None` to keep the store's answer. The store's answer rests on an earlier level of the pool, and tokens
+/// may have moved since. This never changes whether a check is admitted.
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;
@@ -174,7 +179,7 @@ fn unmet_charge(order: &Order<'_>, index: usize) -> UnmetCharge {
     }
 }
 
-/// The whole tokens of a refund that have no room anywhere.
+/// The whole tokens of a refund that are dropped, because neither the store nor the pool has room for them.
 fn not_refunded(order: &Order<'_>, line: &Line<'_>, stored: &StoreAnswer, view: &View) -> u64 {
     if line.cost() >= Tokens::ZERO {
         return 0;

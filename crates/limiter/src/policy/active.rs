@@ -1,4 +1,7 @@
 //! The policies in force in this region, compiled for the decision path.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. An *override* is a limit that an Envoy
+//! descriptor brings with it. The *lease loop* is the background task that leases tokens from the pool.
 
 pub use super::one::{ActivePolicy, PastWindows};
 
@@ -21,8 +24,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// The most keys in which a denied request is searched for a customer's name.
 const CUSTOMER_KEYS_MAX: usize = 16;
 
-/// A number that identifies one set of policies and customers within this process. A clone may be changed, so
-/// it gets a new number.
+/// A number that identifies one set of policies and customers within this process. A clone of the set may be
+/// changed, so cloning draws a new number.
 #[derive(Debug)]
 pub(crate) struct Revision(u64);
 
@@ -54,30 +57,31 @@ pub struct ActivePolicies {
     pub matcher: Arc<Matcher>,
     /// Whether a descriptor that matches no policy is allowed.
     pub unmatched_allowed: bool,
-    /// The stand-in policy for Envoy overrides that match no policy.
+    /// The placeholder policy for overrides that match no configured policy.
     pub overrides: Arc<ActivePolicy>,
-    /// Whether any policy is a fixed-window quota or a meter.
+    /// Whether any policy is a fixed-window quota, or a meter that counts usage in windows.
     pub has_windows: bool,
-    /// Whether any policy [takes overrides](Policy::takes_overrides).
+    /// Whether any policy says `limit_override: global`: see [`Policy::takes_overrides`].
     pub takes_overrides: bool,
     /// Whether any policy has `yield`, `fair_by` or `pause_max`.
     pub has_sharing: bool,
     /// Whether any policy counts usage.
     pub keeps_usage: bool,
-    /// Whether any policy [holds estimates](Policy::holds_estimates).
+    /// Whether any policy can have open estimates, which are billed only once they are settled: see
+    /// [`Policy::holds_estimates`].
     pub holds_estimates: bool,
-    /// Whether any policy has leases or standing allotments that last as long as the region is live.
+    /// Whether any policy has leases that last for as long as the region keeps renewing its liveness with the
+    /// cluster.
     pub needs_liveness: bool,
-    /// Whether the store's clock or its note of the policies is still unread. The level of absent buckets is
-    /// then unknown, so the limiter must not take from the store.
+    /// Whether the daemon has yet to read the store's clock, or the store's record of the policies. The level
+    /// of buckets that the store does not hold is then unknown, so the limiter must not charge the store.
     pub awaits_store: bool,
     /// Whether the region is leaving the cluster. It then charges nothing, since it could no longer report
     /// the usage.
     pub is_closed: bool,
     pub customers: ActiveCustomers,
     pub(crate) revision: Revision,
-    /// Whether a log message has said already that one of these policies ignored a descriptor's limit
-    /// override.
+    /// Whether the warning that a policy ignores an override has been logged for this set of policies.
     pub(crate) has_ignored_limit: Arc<AtomicBool>,
     policies: Arc<PolicyMap<ActivePolicy>>,
     /// The ids in the order of the policy file.
@@ -87,7 +91,7 @@ pub struct ActivePolicies {
     customer_keys: Arc<[Box<str>]>,
 }
 
-/// The ids of the quotas with `then`, and of their credits.
+/// Maps each quota with `then` to the prepaid credit that it names, by policy id.
 #[derive(Debug)]
 struct Credits {
     by_quota: BTreeMap<u32, u32>,
@@ -117,7 +121,7 @@ impl ActivePolicies {
         self.version > 0
     }
 
-    /// Whether callers may be charged.
+    /// Whether requests may be charged: the policies are known, and the region is not leaving the cluster.
     pub(crate) fn is_open(&self) -> bool {
         self.is_known() && !self.is_closed
     }
@@ -169,7 +173,7 @@ impl ActivePolicies {
         }
     }
 
-    /// The keys that are some policy's `customer_key`.
+    /// The descriptor keys that any policy names as its `customer_key`.
     pub(crate) fn customer_keys(&self) -> &[Box<str>] {
         &self.customer_keys
     }
@@ -185,7 +189,8 @@ impl ActivePolicies {
         self.credits.as_ref()?.by_quota.get(&quota).copied()
     }
 
-    /// Whether a `then` names this policy, so that it does not apply by itself.
+    /// Whether this policy is a prepaid credit that a quota's `then` names. Such a credit is charged only
+    /// together with its quotas.
     pub(crate) fn is_credit(&self, id: u32) -> bool {
         self.credits.as_ref().is_some_and(|credits| credits.all.contains(&id))
     }
@@ -244,7 +249,8 @@ impl ActivePolicies {
         self.customers.customer_map.window_at(&policy.policy, bucket, now)
     }
 
-    /// The policy `id` as it applies to `bucket`. A quota's bucket is that of the window from `start`.
+    /// The policy `id` with any limit that `bucket` has of its own. For a quota, `start` is the start of the
+    /// bucket's window.
     #[must_use]
     pub fn policy_of(&self, id: u32, bucket: BucketId, start: Option<Micros>) -> Option<PolicyRef<'_>> {
         Some(self.policy_for_bucket(self.policy(id)?, bucket, start, None))

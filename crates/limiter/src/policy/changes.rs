@@ -1,7 +1,13 @@
-//! How token buckets' limits have changed where one region serves, as far as this daemon knows.
+//! Works out the earlier limits of a token bucket, as far as this daemon has seen them. This is needed only
+//! where one region serves.
 //!
-//! A policy keeps its former versions, and a customer its former terms. Together they give a bucket's
-//! [`LimitChanges`], by which the store refills it at its next use.
+//! The *store* is the region's Redis, or its in-memory substitute. The *reserve* is the part of a limit that
+//! a region may spend without a lease. A *layout* says how a limit is divided between the pool and the
+//! regions' reserves.
+//!
+//! A policy keeps its former versions, and a customer its former *terms* (its plan and its own limits).
+//! Together they give a bucket's [`LimitChanges`]. With those, the store refills the bucket at each earlier
+//! rate for as long as that rate applied.
 
 use super::former::{FormerPolicy, FormerValues, LimitChanges};
 use super::one::{ActivePolicy, pool_rate_of};
@@ -13,7 +19,8 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Layouts, Mode, Policy};
 use std::sync::Arc;
 
-/// The most former terms of all customers together. Beyond that all are forgotten, as they are at a restart.
+/// The most former plans and limits that are remembered, for all customers together. Beyond that all are
+/// forgotten, as they are at a restart.
 const TERMS_MAX: usize = 65_536;
 /// An upper bound on how long a store keeps a bucket after it is full.
 const LINGER_MAX: Micros = Micros::seconds(60);
@@ -37,7 +44,7 @@ pub(super) fn versions(
     }
 }
 
-/// The former terms of the customers that have got another plan or limit.
+/// The earlier plans and limits of each customer whose plan or limits have changed.
 #[derive(Clone, Debug, Default)]
 pub struct PlanChanges {
     by_customer: SharedMap<CustomerId, FormerValues<CustomerTerms>>,
@@ -90,7 +97,8 @@ fn terms_in(customer_map: &Customers, id: CustomerId) -> Option<&CustomerTerms> 
 
 /// The limits that one bucket has had.
 pub(super) struct BucketPast<'a> {
-    /// The periods with an earlier limit, oldest first. Each differs from the next.
+    /// The periods in which the bucket had an earlier limit, oldest first. Each period's limit or layout
+    /// differs from the next one's.
     periods: Vec<LimitPeriod<'a>>,
     present: Limit,
 }
@@ -109,7 +117,7 @@ impl<'a> BucketPast<'a> {
         Self::new(policy, None, None)
     }
 
-    /// The past of a customer who has always had these `terms`.
+    /// The earlier limits of a customer whose plan and own limits have always been these `terms`.
     pub(super) fn on_terms(policy: &'a ActivePolicy, terms: &CustomerTerms) -> Self {
         Self::new(policy, Some(terms), None)
     }
@@ -144,8 +152,8 @@ impl<'a> BucketPast<'a> {
             && self.periods.iter().zip(&other.periods).all(is_same)
     }
 
-    /// The changes that the store must know of to refill the bucket, which has this `shape` now. `layouts`
-    /// are those in force, and `region` is the index in them.
+    /// The limit changes that the store needs in order to refill the bucket, whose reserve is now `shape`.
+    /// `layouts` are the policy's current ones, and `region` is this region's index in them.
     pub(super) fn changes(
         &self,
         shape: ReserveShape,
@@ -162,8 +170,8 @@ impl<'a> BucketPast<'a> {
         LimitChanges { last, history }
     }
 
-    /// Adds the former reserves that were faster than the present limit. The other arguments are those of
-    /// [`Self::changes`].
+    /// Adds `to` the slowdowns each former reserve of the bucket that refilled faster than the present limit
+    /// does. The other arguments are those of [`Self::changes`].
     pub(super) fn add_slowdowns(&self, to: &mut Slowdowns, layouts: Option<&Layouts>, region: usize) {
         let Limit::TokenBucket(limit) = self.present else { return };
         for former in self.periods.iter().filter_map(|period| period.shape(layouts, region)) {
@@ -171,8 +179,8 @@ impl<'a> BucketPast<'a> {
         }
     }
 
-    /// The past periods that still affect a stored bucket's level, and the time until which they do. `None`
-    /// if the time of the last change is enough.
+    /// The past periods that can still affect a stored bucket's level, and the time until which they can.
+    /// `None` if the store needs only the time of the last change.
     fn relevant_periods(&self) -> Option<(&[LimitPeriod<'a>], Micros)> {
         let [earlier @ .., last] = &self.periods[..] else { return None };
         let (now, mut first, mut kept_until) = (clock::now(), 0, Micros::ZERO);
@@ -220,8 +228,8 @@ impl LimitPeriod<'_> {
     }
 }
 
-/// The time after which an unused bucket is full whatever it held, and has expired unless it has a pool. This
-/// allows for a debt of one burst, and for an overdraft.
+/// The time after which an unused bucket is certainly full, even after a debt of one burst and an overdraft.
+/// A bucket without a pool has also expired from the store by then.
 pub(super) fn settling_time(limit: &Limit) -> Micros {
     let Limit::TokenBucket(bucket) = limit else { return Micros::ZERO };
     let fill = bucket.rate().time_for(bucket.burst()).map_or(KEEP_MAX, |fill| fill.min(KEEP_MAX));

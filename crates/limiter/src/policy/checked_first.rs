@@ -1,4 +1,7 @@
-//! Remembers the limits that a gateway checks without a cost, as it does before it reports usage.
+//! Remembers which limits a gateway (Envoy) has checked without a cost. A gateway that does so reports the
+//! usage afterwards, so later costs on that limit are charged even if they do not fit.
+//!
+//! An *override* is a limit that an Envoy descriptor brings with it.
 
 use quorate_quota::matching::Descriptor;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -18,8 +21,9 @@ impl CheckedFirst {
         Self(Box::new([AtomicBool::new(false)]))
     }
 
-    /// The table of flags for limit overrides. They have no policy, so their domain and keys tell one limit
-    /// from another. The values name tenants, whose check and usage may reach different daemons.
+    /// The table of flags for overrides. An override has no policy, so its domain and descriptor keys select
+    /// its flag. The values are left out: they name tenants, and one tenant's check and usage report may
+    /// reach different daemons.
     pub(super) fn for_overrides() -> Self {
         Self((0..OVERRIDE_FLAGS).map(|_| AtomicBool::new(false)).collect())
     }

@@ -1,4 +1,9 @@
-//! The region's view of cluster time, which decides the quota window of a request.
+//! The region's view of *cluster time*: the wall-clock time that the regions agree on through Raft. It
+//! decides the quota window of a request. An *anchor* pairs a cluster time with a reading of the daemon's
+//! monotonic clock.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *member* is the region's Raft node,
+//! and *replicas* are the region's other daemons.
 //!
 //! Cluster time ([`Cluster::time`](quorate_pool::Cluster::time)) arrives through the log, one
 //! network trip late. The wall clock is more precise but may be wrong. The region therefore uses its
@@ -47,10 +52,11 @@ const KEPT_FOR: Micros = Micros::seconds(5);
 /// start and can share a store call.
 const ANCHOR_TOLERANCE: Micros = Micros::millis(50);
 
-/// A starting daemon uses its wall clock to find out how much cluster time was lost, if that clock lags
-/// cluster time by at most this.
+/// A starting daemon measures on its wall clock how far cluster time has fallen behind during an outage. It
+/// trusts that clock only if the clock lags cluster time by at most this.
 const TRUSTED_LAG: Micros = Micros::seconds(1);
-/// How much cluster time is presumed lost if the wall clock lags by more than `TRUSTED_LAG`.
+/// How far cluster time is presumed to have fallen behind, if the wall clock lags by more than `TRUSTED_LAG`
+/// and so cannot tell.
 const PRESUMED_LOSS: Micros = Micros::seconds(60);
 /// After an outage, a majority of regions may need this long to report their clocks.
 const STARTUP_SETTLING: Micros = Micros::seconds(10);
@@ -64,21 +70,23 @@ const FORMER_MAX: usize = 8;
 /// Cluster time as this region sees it.
 #[derive(Debug, Default)]
 pub struct ClusterTime {
-    /// The latest anchor and its history. It outlives `is_known`, because expiry times in the store derive
-    /// from it.
+    /// The current anchor and the earlier ones. They are kept even while `is_known` is false, because expiry
+    /// times in the store derive from them.
     anchors: ArcSwapOption<Anchors>,
     /// The anchors that were last published to this member's replicas.
     published: ArcSwapOption<Anchors>,
     /// Whether `anchors` is current.
     is_known: AtomicBool,
-    /// The latest result of [`Self::now`], which keeps time from going back. Each set-back switches to the
-    /// other slot, so that a request in flight cannot restore the former time.
+    /// The latest result of [`Self::now`], which keeps the time from going back. When an operator sets
+    /// cluster time back, the other array element is used from then on. So a request in flight cannot restore
+    /// the former time.
     last: [AtomicI64; 2],
-    /// The latest time under any anchor that was replaced, or that replicas may use.
+    /// The latest cluster time that any replaced anchor has given, or any anchor that replicas may use.
     reached: AtomicI64,
-    /// The last [`Self::horizon`] of an earlier daemon, or zero.
+    /// The last [`Self::horizon`] that the region's previous daemon saved, or zero.
     inherited: AtomicI64,
-    /// The number of set-backs of cluster time. All times in this struct date from after the last of them.
+    /// How often an operator has set cluster time back. All times in this struct date from after the last
+    /// set-back.
     set_backs: AtomicU64,
     /// Held during a set-back, and while another task adds times that depend on `set_backs`.
     setting_back: Mutex<()>,
@@ -106,7 +114,8 @@ impl Anchor {
         self.unpaused - self.mono
     }
 
-    /// Whether a wall clock that reads `own` is too far behind to reveal lost time.
+    /// Whether the daemon's wall clock, which reads `own`, lags this anchor by more than `TRUSTED_LAG`. It
+    /// then cannot show whether cluster time has fallen behind.
     fn is_ahead_of(&self, own: Micros) -> bool {
         own + TRUSTED_LAG < self.unpaused
     }
@@ -126,6 +135,8 @@ pub struct CurrentWindow {
     pub window: Window,
     /// The current cluster time.
     pub now: Micros,
+    /// The window's start and end on the monotonic clock, from which the store tells whether an absent bucket
+    /// is unused or lost.
     pub for_store: StoreWindow,
 }
 
@@ -145,16 +156,16 @@ pub struct Anchors {
 struct FormerAnchor {
     /// See [`Anchor::ahead`].
     ahead: Micros,
-    /// The latest time under this anchor. The region entered no later window with it.
+    /// The latest cluster time that this anchor has given. The region entered no later window with it.
     reached: Micros,
 }
 
 impl Anchors {
     /// The daemon's first anchor, taken when its wall clock reads `own`.
     ///
-    /// The previous daemon may have used time that the cluster has since lost. The wall clock is then ahead
-    /// of cluster time until the other regions report theirs, unless it was set back: then only the time
-    /// that the daemon has `saved` tells.
+    /// The previous daemon may have reached a later cluster time than the cluster has now. Usually the wall
+    /// clock shows that: it is ahead of cluster time until the other regions report their clocks. If the wall
+    /// clock was set back, only the time that the previous daemon has `saved` shows it.
     fn first(anchor: Anchor, own: Micros, saved: Micros) -> Self {
         let before = match anchor.is_ahead_of(own) {
             true => anchor.unpaused + PRESUMED_LOSS,
@@ -172,7 +183,8 @@ impl Anchors {
         Self { anchor, former: former.collect(), set_backs: self.set_backs }
     }
 
-    /// These anchors with a new current `anchor`. The replaced one joins the history if it was further ahead.
+    /// These anchors with a new current `anchor`. The replaced anchor is kept among the former ones if it was
+    /// further ahead.
     fn replaced_by(&self, anchor: Anchor) -> Self {
         let reached = self.anchor.at(anchor.mono) + CLOCK_SLACK + ANCHOR_TOLERANCE;
         let replaced = FormerAnchor { ahead: self.anchor.ahead(), reached };
@@ -183,7 +195,7 @@ impl Anchors {
         self.with_history(anchor, former)
     }
 
-    /// Adds the anchors of `other` to the history. `other` was in use until monotonic time `now`.
+    /// Adds the anchors of `other` to the former anchors. `other` was in use until monotonic time `now`.
     fn merged_with(&self, other: &Self, now: Micros) -> Self {
         let last = FormerAnchor {
             ahead: other.anchor.ahead(),
@@ -241,8 +253,8 @@ impl ClusterTime {
         self.is_known.store(anchor.is_some(), Ordering::Release);
     }
 
-    /// Sets an anchor that dates from after `set_backs` set-backs. If that count is new, all earlier anchors
-    /// are forgotten.
+    /// Sets an anchor that was taken after an operator had set cluster time back `set_backs` times. If that
+    /// count is new, all earlier anchors are forgotten.
     pub fn set_anchor_after(&self, set_backs: u64, anchor: Anchor) {
         if set_backs == self.set_backs() {
             return self.set_anchor(Some(anchor));
@@ -262,7 +274,7 @@ impl ClusterTime {
         self.is_known.store(true, Ordering::Release);
     }
 
-    /// How often cluster time had been set back at the last anchor.
+    /// How often an operator had set cluster time back when the last anchor was taken.
     #[must_use]
     pub fn set_backs(&self) -> u64 {
         self.set_backs.load(Ordering::Acquire)
@@ -416,14 +428,14 @@ impl ClusterTime {
             .is_some_and(|now| window.end <= now || self.set_backs() > 0 && now + FAR_OFF < window.start)
     }
 
-    /// The window as a store must know it.
+    /// The window's start and end in the form that the store needs. `None` while cluster time is unknown.
     #[must_use]
     pub fn for_store(&self, window: Window) -> Option<StoreWindow> {
         self.read_anchors(|anchors| anchors.for_store(window, clock::now()))
     }
 
-    /// The latest window start for which the store presumes the window's data lost, if the store was
-    /// `emptied_at` this monotonic time.
+    /// The store presumes a quota's counts lost if the window started at or before the returned time.
+    /// `emptied_at` is the monotonic time at which the store lost its data.
     #[must_use]
     pub fn last_start_lost(&self, emptied_at: Micros) -> Option<Micros> {
         self.read_anchors(|anchors| emptied_at + anchors.anchor.ahead() + START_MARGIN)

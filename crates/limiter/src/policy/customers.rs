@@ -1,4 +1,8 @@
-//! A policy as it applies to a bucket with a limit of its own, or in a window with an earlier layout.
+//! Derives the copy of a policy that applies to one bucket. A bucket needs a copy if it has a limit of its
+//! own, such as a customer's, or if its window began under an earlier layout.
+//!
+//! A *layout* says how a limit is divided between the pool and the regions' reserves. The *reserve* is the
+//! part of a limit that a region may spend without a lease.
 
 use super::changes::PlanChanges;
 use super::one::ActivePolicy;
@@ -19,13 +23,14 @@ pub struct ActiveCustomers {
     pub customer_map: Customers,
     /// Each policy's layouts, by policy id.
     pub layouts: Arc<BTreeMap<u32, Layouts>>,
-    /// Each quota's schedule of layouts, by policy id. A schedule takes precedence over `layouts`. An edition
-    /// encodes the schedules separately, at its end.
+    /// Each quota's layouts over time, by policy id. A schedule takes precedence over `layouts`. The message
+    /// that takes policies to replicas encodes the schedules separately, at its end.
     #[serde(skip)]
     pub schedules: Arc<BTreeMap<u32, Schedule>>,
     /// The region's index in the layouts and schedules.
     pub region: usize,
-    /// See [`upgraded_at`](super::overrides::upgraded_at).
+    /// When the region was upgraded from an earlier release, or zero: see
+    /// [`upgraded_at`](super::overrides::upgraded_at).
     pub upgraded_at: Micros,
     /// The changes of plans that this daemon has seen. Their times are on its own clock, so they are not sent
     /// to replicas.
@@ -33,7 +38,8 @@ pub struct ActiveCustomers {
     pub changes: PlanChanges,
 }
 
-/// A policy in force, and its copy with a bucket's own limit if that differs.
+/// The policy that applies to one bucket. It dereferences to the copy with the bucket's `own` limit if there
+/// is one, and otherwise to the `shared` policy.
 #[derive(Clone, Debug)]
 pub struct PolicyRef<'a> {
     pub(crate) shared: &'a ActivePolicy,
@@ -111,7 +117,8 @@ impl ActiveCustomers {
     }
 }
 
-/// A copy of the policy with one bucket's `limit`. It drops the weights, which such a copy does not need.
+/// A copy of the policy with one bucket's `limit`. It drops the regions' weights, which such a copy does not
+/// need.
 pub(super) fn with_limit(policy: &Policy, limit: Limit) -> Policy {
     Policy { limit, weights: BTreeMap::new(), ..policy.clone() }
 }

@@ -1,4 +1,7 @@
 //! The types that hold a policy's earlier limits. `changes.rs` computes them.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *reserve* is the part of a limit that
+//! a region may spend without a lease.
 
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -47,11 +50,12 @@ pub(super) struct FormerPolicy {
     pub(super) layouts: Option<Layouts>,
 }
 
-/// What the store is told of the changes of a bucket's limit.
+/// When a bucket's limit last changed, and its earlier reserves. The store needs them to refill the bucket
+/// correctly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct LimitChanges {
     pub(super) last: Option<Micros>,
-    /// The earlier reserves, and the time after which no bucket needs them.
+    /// The bucket's earlier reserves, and the time after which no stored bucket needs them.
     pub(super) history: Option<(ReserveHistory, Micros)>,
 }
 

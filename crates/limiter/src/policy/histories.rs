@@ -1,7 +1,12 @@
-//! Hands the former versions of token buckets to the daemons that have not seen them: to replicas in an
-//! edition, and to the next member in the store's note.
+//! Passes the former versions of token bucket policies to daemons that have not seen them. Replicas get them
+//! with the published policies, and the region's next member reads them from the store. A bucket that was
+//! idle during a change needs them to refill at the right rates.
 //!
-//! Policies with customers are left out, because their histories would lack each customer's changes of plan.
+//! The *store* is the region's Redis, or its in-memory substitute. The *member* is the region's Raft node,
+//! and *replicas* are the region's other daemons. The *reserve* is the part of a limit that a region may
+//! spend without a lease.
+//!
+//! Policies with customers are left out, because each customer's changes of plan would be missing.
 
 use super::active::ActivePolicies;
 use super::changes::{settling_time, tracks_limit_changes};
@@ -16,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most policies that have their history handed on.
+/// The most policies whose former versions are passed on.
 const POLICIES_MAX: usize = 1_024;
 
 /// The former versions of token bucket policies, by policy id. Each list comes with the current version that
@@ -32,6 +37,7 @@ struct ReserveSizing {
     moves: u32,
 }
 
+/// One former version of a policy, which was in force `until` this time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FormerVersion {
     until: Micros,
@@ -66,8 +72,8 @@ impl FormerVersion {
 }
 
 impl Histories {
-    /// The histories that a stored bucket may still need, with their times on a clock that is `ahead` of the
-    /// daemon's.
+    /// Collects the former policy versions that a stored bucket may still need. Their times are converted to
+    /// a clock that is `ahead` of the daemon's.
     #[must_use]
     pub fn of(active: &ActivePolicies, ahead: Micros) -> Self {
         let is_needed = |policy: &&ActivePolicy| {
@@ -83,8 +89,8 @@ impl Histories {
         Self(active.in_order().filter(is_needed).take(POLICIES_MAX).map(history).collect())
     }
 
-    /// Gives a `policy` its former versions, if they lead to its current one. The histories' clock is `ahead`
-    /// of the daemon's.
+    /// Gives a `policy` its former versions, if their list ends in the policy's current version. The times in
+    /// the list are on a clock that is `ahead` of the daemon's.
     pub fn hand_to(&self, policy: &mut ActivePolicy, ahead: Micros) {
         let Some((former, present)) = self.0.get(&policy.id) else { return };
         if tracks_limit_changes(policy)

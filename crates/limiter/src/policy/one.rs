@@ -1,4 +1,8 @@
-//! One policy in force in this region.
+//! `ActivePolicy`: one policy in force, with this region's part of its limit.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *reserve* is the part of a limit that
+//! a region may spend without a lease. The *member* is the region's Raft node, and *replicas* are the
+//! region's other daemons. A *permit* is one slot of a concurrency limit.
 
 use super::checked_first::CheckedFirst;
 use super::cluster_time::ClusterTime;
@@ -17,7 +21,8 @@ use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, T
 use quorate_telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
 
-/// See [`ActivePolicy::local_wait`].
+/// The least time that a request may wait for a lease in a cluster of one member. See
+/// [`ActivePolicy::local_wait`].
 const LOCAL_LEASE_WAIT: Micros = Micros::millis(250);
 
 /// One policy in force.
@@ -27,9 +32,10 @@ pub struct ActivePolicy {
     pub id: u32,
     /// The policy as configured.
     pub policy: Arc<Policy>,
-    /// How the limit is divided. `None` if unlimited.
+    /// How the limit is divided between the pool and the regions. `None` if unlimited.
     pub division: Option<Division>,
-    /// See [`Take::edition`]. Zero on a member.
+    /// On a replica: the number of the published set of policies that this one belongs to. Zero on a member.
+    /// See [`Take::edition`].
     pub edition: u64,
     /// The reserve that the region may currently use without coordination.
     pub share: Share,
@@ -37,10 +43,11 @@ pub struct ActivePolicy {
     pub settled_share: Share,
     /// [`Self::share`] as a bucket. If several regions serve, its rate is discounted for clock drift.
     pub shape: ReserveShape,
-    /// The kind and span of a counted limit.
+    /// Set for a concurrency limit, or a sliding limit in `split` mode: its kind, and the permits' lifetime
+    /// or the window's length.
     pub count: Option<(CountKind, Micros)>,
-    /// The level of absent buckets; `None` means full. For a counted limit, it caps usage until one span
-    /// after its time. Quotas use a [`StoreWindow`] instead.
+    /// The level of buckets that the store does not hold; `None` means full. For a limit with `count`, this
+    /// level caps usage until one span after the level's time. Quotas use a [`StoreWindow`] instead.
     pub initial: Option<InitialLevel>,
     /// The policy's former versions. Empty in a copy that was made for one bucket.
     pub(super) versions: FormerValues<FormerPolicy>,
@@ -49,24 +56,27 @@ pub struct ActivePolicy {
     pub period: Option<Period>,
     /// How long callers may still hold permits that the store has lost.
     pub permit_lifetime: Micros,
-    /// A former share, with the cluster time before which a window must have begun to use it instead of
+    /// A cluster time and a former share. Windows that began before that time use the former share instead of
     /// [`Self::share`].
     pub previous_share: Option<(Micros, Share)>,
     /// Whether the quota had no pool at any time in the windows that use [`Self::previous_share`].
     pub was_never_pooled: bool,
-    /// See [`ChargeWindow::may_be_pooled`].
+    /// Whether the region has not heard if the quota's window is `split` or pooled. See
+    /// [`ChargeWindow::may_be_pooled`].
     pub may_be_pooled: bool,
-    /// The former shares and give-backs that affect the running windows of a `split` quota.
+    /// For a `split` quota: the earlier events in its running windows that change how many tokens count as
+    /// lost after a data loss.
     pub past: PastWindows,
     /// Whether the limit has a pool.
     pub pooled: bool,
-    /// See [`Cluster::has_one_holder`](quorate_pool::Cluster::has_one_holder).
+    /// Whether this is the only region that serves callers. See
+    /// [`Cluster::has_one_holder`](quorate_pool::Cluster::has_one_holder).
     pub is_sole: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,
     /// The tokens in a full pool once pending policy changes have settled.
     pub settled_pool: Tokens,
-    /// The top-ups in a bucket's own quota, which end with its window.
+    /// The tokens that top-ups have added to this bucket's quota. They end with its window.
     pub topped_up: Tokens,
     /// Whether a gateway has checked this limit with a descriptor that has no cost of its own.
     pub(crate) checked_first: CheckedFirst,
@@ -75,10 +85,13 @@ pub struct ActivePolicy {
     pub metrics: Arc<PolicyMetrics>,
 }
 
-/// See [`WindowPast`].
+/// The events in a `split` quota's windows that change how many tokens count as lost after a data loss. See
+/// [`WindowPast`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PastWindows {
+    /// The largest share that the region has had, and the windows to which it applies.
     pub largest_share: Option<(WindowsUntil, Tokens)>,
+    /// The cluster time at which the tokens that were withheld after a data loss were given back.
     pub given_back_at: Option<Micros>,
 }
 
@@ -107,14 +120,14 @@ impl ActivePolicy {
             .unwrap_or_default()
     }
 
-    /// The reserve's history, for a token bucket that has missed several changes. `None` once the store can
-    /// hold no such bucket.
+    /// The earlier reserves of a token bucket, for a stored bucket that was idle during several changes of
+    /// the limit. `None` once the store can hold no such bucket.
     #[inline]
     pub(crate) fn history(&self) -> Option<&ReserveHistory> {
         self.changes.history().filter(|_| self.initial.is_none())
     }
 
-    /// The region's bucket in a window.
+    /// The capacity and overdraft of the region's reserve in a quota's window.
     #[must_use]
     pub fn shape_in(&self, window: Window) -> ReserveShape {
         let share = self.share_in(window);
@@ -240,8 +253,8 @@ impl ActivePolicy {
         self.bound
     }
 
-    /// The division and capacity that the limiter knows already for a bucket in this `window`, so that the
-    /// pool need not compute them again.
+    /// The parts of the pool's calculation that this policy already has, for a bucket in this `window`: the
+    /// limit's division and the pool's capacity. Passing them saves the pool from computing them again.
     pub(crate) fn known_in(&self, window: Option<Window>) -> KnownCapacity<'_> {
         let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
         let holdings = division.map(|division| (division, self.pool_capacity));
@@ -254,8 +267,8 @@ impl ActivePolicy {
     }
 
     /// The least time that a request may wait for a lease, whatever the policy's `wait`. It is positive only
-    /// in a cluster of one member, where a lease takes just a write to its disk, as the account of a `split`
-    /// quota does.
+    /// in a cluster of one member. A lease there takes just one disk write, which a `split` quota waits for
+    /// too.
     pub(crate) fn local_wait(&self) -> Micros {
         let is_local =
             self.division.as_ref().is_some_and(|division| division.pooled && division.shares.len() == 1);
@@ -267,26 +280,27 @@ impl ActivePolicy {
         self.settled_share.cap() + self.settled_pool
     }
 
-    /// See [`Pool::plans_to_keep`](quorate_pool::Pool::plans_to_keep).
+    /// Whether the region sizes its leases so that it can keep them in a partition. See
+    /// [`Pool::plans_to_keep`](quorate_pool::Pool::plans_to_keep).
     pub(crate) fn plans_to_keep(&self) -> bool {
         self.policy.in_partition() == OnPartition::Keep
             && (self.policy.on_partition.is_some() || !self.is_sole)
     }
 
-    /// See [`pool_rate_of`].
+    /// The refill rate of a token bucket's whole pool. See [`pool_rate_of`].
     pub(crate) fn pool_rate(&self) -> Rate {
         self.division.as_ref().map_or(Rate::ZERO, pool_rate_of)
     }
 
-    /// Whether the pool has seen another `count` of [moves](CapacityMoves) than this policy. Its level and
-    /// the reserve's then belong to different layouts, and must not be added. Only a sole region counts
-    /// moves.
+    /// Whether the pool has counted a different number of [capacity moves](CapacityMoves) between reserve and
+    /// pool than this policy has. The pool's level and the reserve's level then belong to different divisions
+    /// of the limit, and must not be added. Moves are counted only where one region serves.
     pub fn differs_in_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
         self.is_sole && count().is_some_and(|count| count != self.policy.moves)
     }
 
-    /// Whether the only serving region must lease the pool's rate, for a token bucket that `lacks` this many
-    /// tokens and refills at this `rate`.
+    /// Whether the only serving region must lease the pool's whole refill rate, for a token bucket that is
+    /// `lacks` tokens below full and refills at this `rate`.
     pub(crate) fn needs_whole_rate(&self, lacks: Tokens, rate: Rate) -> bool {
         self.is_sole && lacks > unleased_lack_max(self.whole_shape().cap) && rate < self.pool_rate()
     }
@@ -311,7 +325,8 @@ impl ActivePolicy {
         self.short_fill_time().is_none()
     }
 
-    /// What the region may use of a counted limit with this span.
+    /// The limit that the store enforces for this region on a concurrency limit or a `split` sliding limit.
+    /// `span` is the permits' lifetime or the window's length.
     #[must_use]
     pub fn allowance(&self, span: Micros) -> Allowance {
         let limit = self.share.burst.floor();
@@ -323,14 +338,15 @@ impl ActivePolicy {
         Allowance { limit, span, capped_until, cap, loss_span, forgives_loss, whole, leased }
     }
 
-    /// The allowance of pooled permits that the region decides alone: the whole limit, whatever its lease.
+    /// Like `allowance`, while the region issues permits without the pool. It allows the whole limit,
+    /// whatever the region's lease.
     pub(crate) fn allowance_alone(&self, span: Micros) -> Allowance {
         let own = self.allowance(span);
         own.whole.map_or(own, |limit| Allowance { limit, capped_until: Micros::ZERO, leased: None, ..own })
     }
 
-    /// Describes the account (the record of a `split` quota's use in one window) that the charge with this
-    /// index goes to.
+    /// Describes the window of a `split` quota for the region's *account*: its record, outside the store, of
+    /// what was used in that window. `charge` is the charge's index in the store call.
     #[must_use]
     pub fn account(&self, charge: usize, window: Window, now: Micros) -> ChargeWindow {
         let is_capped = self.previous_share.is_some_and(|(before, _)| window.start < before);
@@ -353,7 +369,8 @@ impl ActivePolicy {
         time.for_store(self.past_of(window).counted(window))
     }
 
-    /// The former share and the give-back that affect this window of a `split` quota.
+    /// The events in this window of a `split` quota that change how many tokens count as lost: the region's
+    /// largest share, and any return of withheld tokens.
     fn past_of(&self, window: Window) -> WindowPast {
         let largest = self.past.largest_share.filter(|(until, _)| until.concerns(window));
         WindowPast {

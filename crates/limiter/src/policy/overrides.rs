@@ -1,8 +1,9 @@
-//! Limits that come with a descriptor.
+//! *Overrides*: limits that an Envoy descriptor brings with it, in place of a policy's limit.
 //!
-//! Such an *override* is a `split` limit of which this region has the whole, unless its policy [takes
-//! overrides](Policy::takes_overrides). Then it becomes the bucket's quota, which the pool must learn first.
-//! Either way a suspended customer is denied, and the policies that it replaces count their usage.
+//! By default an override is *regional*: each region admits the whole limit by itself. If its policy [says
+//! `limit_override: global`](Policy::takes_overrides), the override becomes the bucket's quota, which the
+//! pool must learn first. Either way a suspended customer is denied, and the replaced policies still count
+//! their usage.
 
 use super::active::{ActivePolicies, ActivePolicy};
 use super::cluster_time::ClusterTime;
@@ -21,9 +22,9 @@ use std::sync::atomic::Ordering;
 /// from an earlier release.
 const STARTED_TOGETHER_WITHIN: Micros = Micros::seconds(2);
 
-/// The time of the upgrade, to record in a store that has no such record yet: now if an earlier release has
-/// used the store, and otherwise zero. Overrides keep that release's token buckets in the windows that began
-/// before.
+/// The upgrade time to record in a store that has none yet: now if an earlier release has used the store, and
+/// otherwise zero. That release kept overrides as token buckets, and windows that began before the upgrade go
+/// on using them.
 pub fn upgraded_at(store: &impl RegionStore) -> Micros {
     let is_kept = store.session().borrow().session().is_some_and(|session| session.kept);
     let is_inherited = is_kept && store.now() - store.dataset_origin().start > STARTED_TOGETHER_WITHIN;

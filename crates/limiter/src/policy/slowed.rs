@@ -1,5 +1,7 @@
-//! Finds the token buckets whose rate has fallen, where one region serves. Their keys in the store would
-//! expire before they have refilled.
+//! Finds the token buckets whose refill rate has been lowered, where one region serves. Their Redis keys must
+//! be kept longer, or they would expire before the buckets have refilled.
+//!
+//! The *reserve* is the part of a limit that a region may spend without a lease.
 
 use super::active::ActivePolicies;
 use super::changes::{BucketPast, follows_customers};
@@ -34,8 +36,8 @@ impl ActivePolicies {
         all
     }
 
-    /// The buckets, each with its policy's id, whose customers have got a lower rate than they had `before`.
-    /// Their ids are known only where the customer is the policy's only key.
+    /// The policy id and bucket of each customer whose rate is lower than it was `before`. Only policies
+    /// whose sole key is the customer's are covered, since other bucket ids cannot be derived.
     #[must_use]
     pub fn slowed_customers_since(&self, before: &Self) -> Vec<(u32, BucketId)> {
         let (old, new, mut all) = (&before.customers.customer_map, &self.customers.customer_map, Vec::new());

@@ -1,4 +1,5 @@
-//! The buckets that this daemon has decided alone, and has yet to hand back to the pool.
+//! The buckets for which this daemon has admitted requests without a lease, as in a partition. Each stays
+//! listed until the pool has been told of its use.
 
 use crate::lock;
 use quorate_quota::bucket::BucketId;
@@ -8,11 +9,13 @@ use std::ops::Bound;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The most buckets that a daemon remembers. It serves further ones too, but does not hand them back.
+/// The most buckets that the list holds. Further buckets are served too, but the pool is not told of their
+/// use.
 const BUCKETS_MAX: usize = 200_000;
-/// The most buckets that are handed back in one pass.
+/// The most buckets whose use is reported to the pool in one pass.
 const PAGE: usize = 256;
 
+/// The buckets that were used without a lease, and whose use the pool has yet to hear of.
 #[derive(Debug, Default)]
 pub struct AloneBuckets {
     /// Whether `buckets` has any entry. It lets requests skip the lock.
@@ -22,6 +25,7 @@ pub struct AloneBuckets {
     after: Mutex<Option<BucketId>>,
 }
 
+/// The policy and window of a bucket that was used without a lease.
 #[derive(Clone, Copy, Debug)]
 pub struct AloneBucket {
     pub policy: u32,

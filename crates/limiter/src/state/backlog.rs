@@ -1,8 +1,13 @@
-//! The costs that wait for the store, in bounded memory.
+//! The *backlog*: the costs that were admitted while the store was down, kept in bounded memory until the
+//! store is charged. A *report* is one store call that sends some of them.
 //!
-//! Costs are summed by bucket. A request with a receipt keeps its quotas' costs apart, so that the store can
-//! tell it from its retry on another daemon. A sum gets a receipt too before it is sent, and is never changed
-//! afterwards. So every report can be repeated.
+//! The *store* is the region's Redis, or its in-memory substitute. A *receipt* is the store's record of a
+//! request id, by which it recognizes a retry or a settlement. A *settlement* replaces a request's estimated
+//! cost with its actual cost.
+//!
+//! Costs are added up in one *sum* for each bucket. The quota costs of a request with a receipt are kept
+//! apart, so that the store can recognize a retry that went to another daemon. Before a sum is sent it is
+//! *sealed*: it gets a receipt too, and never changes again. So every report is safe to repeat.
 
 mod saved;
 
@@ -21,7 +26,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 const BYTES_MAX: usize = 64 << 20;
-/// The memory of a caller's report without its costs.
+/// The memory that one caller's request takes in the backlog, not counting its costs.
 const CALL_BYTES: usize = 256;
 
 /// A daemon's backlog, which all its workers add to.
@@ -52,7 +57,7 @@ impl SharedBacklog {
     }
 }
 
-/// What became of a request's costs.
+/// Whether and how a request's costs were added to the backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deferral {
     /// The costs are not in the backlog.
@@ -63,10 +68,11 @@ pub enum Deferral {
     Remembered(ReceiptOutcome),
 }
 
+/// The costs that wait for the store: per-bucket sums, and reports that are ready to send.
 pub struct Backlog {
     sums: BTreeMap<BucketId, DeferredCost>,
     reports: VecDeque<BacklogCall>,
-    /// The callers' reports that the store has yet to take.
+    /// The callers' requests that have a report of their own, which the store has yet to take.
     calls: HashMap<CallKey, WaitingCall>,
     /// The number of sums that have become reports, and that the store has yet to take.
     sealed: usize,
@@ -82,7 +88,7 @@ pub struct Backlog {
 /// The key of a waiting call: its receipt's id, and whether the call settles that receipt.
 type CallKey = (ReceiptId, bool);
 
-/// A caller's call in the backlog. A retry finds it here, even while its report is being sent.
+/// A caller's request that waits in the backlog. A retry finds it here, even while its report is being sent.
 struct WaitingCall {
     step: ReceiptStep,
     at: Micros,
@@ -93,19 +99,21 @@ struct WaitingCall {
 pub struct BacklogCall {
     pub step: ReceiptStep,
     pub costs: Arc<[DeferredCost]>,
-    /// When the store first lacked the receipt to settle, or the charge to refund.
+    /// When the store was first found to lack the receipt that this report settles, or the charge that it
+    /// refunds.
     pub absent_since: Option<Micros>,
 }
 
 impl BacklogCall {
-    /// The quotas that this report refunds. A settlement lists none, since it waits for its own estimate.
+    /// The quota buckets that this report refunds. Empty for a settlement, which waits only for its own
+    /// estimate.
     pub fn refunds(&self) -> impl Iterator<Item = BucketId> {
         let costs = self.costs.iter().filter(|_| self.step.action != ReceiptAction::Settle);
         costs.filter(|cost| cost.charge.cost.0 < 0 && !cost.refills()).map(DeferredCost::key)
     }
 
-    /// The quotas that this report charges, whose refunds must be sent after it. A report with refunds lists
-    /// none, so that no two wait for each other.
+    /// The quota buckets that this report charges. Refunds to them must be sent after it. Empty for a report
+    /// that also has refunds, so that no two reports wait for each other.
     fn charges(&self) -> impl Iterator<Item = BucketId> {
         let costs = if self.refunds().next().is_none() { &*self.costs } else { &[] };
         costs.iter().filter(|cost| charges_quota(cost)).map(DeferredCost::key)
@@ -126,8 +134,8 @@ impl Backlog {
         self.requests
     }
 
-    /// Adds all costs of a request or none. Receipts may fill half of the memory. Their settlements, which
-    /// cannot be summed, may fill three quarters.
+    /// Adds all costs of a request or none. Requests with receipts may fill half of the backlog's memory, and
+    /// are summed beyond that. Settlements cannot be summed, and may fill three quarters.
     pub fn add(&mut self, costs: Vec<DeferredCost>, step: Option<ReceiptStep>, now: Micros) -> Deferral {
         self.requests += 1;
         let Some(step) = step else { return self.sum(costs, now) };
@@ -145,7 +153,8 @@ impl Backlog {
         Deferral::Remembered(ReceiptOutcome::Applied)
     }
 
-    /// Queues a report: that of a caller's call at the time `called_at`, or without a time that of a sum.
+    /// Queues a report. `called_at` is the time of the caller's request, or `None` if the report is a sealed
+    /// sum.
     fn push(&mut self, step: ReceiptStep, costs: Arc<[DeferredCost]>, called_at: Option<Micros>) {
         self.bytes += bytes_of(&*costs);
         if let Some(at) = called_at {
@@ -218,8 +227,8 @@ impl Backlog {
         lent
     }
 
-    /// Whether [`Self::seal`] would close the sums. While an earlier sealed sum is unsent, new sums stay
-    /// open, so an outage seals each bucket at most once.
+    /// Whether [`Self::seal`] would turn the sums into reports. It does not while an earlier sealed sum is
+    /// unsent, so an outage makes at most one such report for each bucket.
     pub fn would_seal(&self) -> bool {
         self.sealed == 0 && !self.sums.is_empty()
     }

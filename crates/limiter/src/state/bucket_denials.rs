@@ -1,8 +1,11 @@
-//! New denials by bucket, with those that shadow policies would have made. No decision depends on them.
+//! Counts recent denials by bucket for operators, including those that shadow policies would have made. No
+//! decision depends on the counts. A *cause* is a policy, a bucket and a reason.
 //!
-//! They wait here for about a second, until a replica sends them to its member, or a member moves them to its
-//! history. Callers choose values freely, so each policy has its own memory limit. Denials beyond it still
-//! count, but without a bucket's name.
+//! The *member* is the region's Raft node, and *replicas* are the region's other daemons.
+//!
+//! The counts stay here for about a second. Then a replica sends them to its member, or a member moves them
+//! to its long-term record of denials. Callers choose descriptor values freely, so each policy has its own
+//! memory limit. Denials beyond that limit still count, but without their bucket.
 
 use crate::lock;
 use quorate_quota::bucket::BucketId;
@@ -15,12 +18,14 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 const SHARDS: usize = 16;
-/// The most bytes of one shard. One policy may take half. All shards hold about 2,000 addresses of a policy.
+/// The most bytes of counts in one shard. One policy may take half. For a policy that counts by IP address,
+/// all shards together hold about 2,000 addresses.
 const SHARD_BYTES_MAX: usize = 16 << 10;
 const POLICY_BYTES_MAX: usize = SHARD_BYTES_MAX / 2;
 /// The encoded size of a count, without its values.
 const COUNT_BYTES: usize = 48;
-/// The most characters that are kept of a hidden value. At most a third of the value is kept.
+/// The most characters that are kept of a descriptor value when it is hidden. At most a third of the value is
+/// kept.
 const PREFIX_MAX: usize = 8;
 
 /// Which limit has denied, and why. It is stored and sent, so it must not change.
@@ -28,12 +33,14 @@ const PREFIX_MAX: usize = 8;
 pub struct BucketDenialCause {
     /// The policy's id.
     pub policy: u32,
-    /// The bucket's id without a window. `None` stands for all buckets that found no room.
+    /// The bucket's id without a window. `None` stands for all buckets that the memory limit left no room to
+    /// count separately.
     pub name: Option<BucketId>,
     pub reason: Reason,
 }
 
-/// The denials of one cause. It is stored and sent, so it must not change.
+/// The number of denials for one policy, bucket and reason. It is stored and sent, so its encoding must not
+/// change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CauseCount {
     pub requests: u64,
@@ -42,12 +49,12 @@ pub struct CauseCount {
     pub label: RedactedValues,
 }
 
-/// A bucket's values after redaction, which may still be secrets. It is stored and sent, so it must not
-/// change.
+/// The descriptor values that select a bucket. They are redacted as configured, but may still hold secrets.
+/// This type is stored and sent, so its encoding must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedactedValues {
     pub values: Values,
-    /// The hashes of the full values, once `values` has only their beginnings. Empty before that.
+    /// The hashes of the full values, once `hide` has cut `values` down to prefixes. Empty before that.
     hashes: Vec<CustomerId>,
 }
 
@@ -106,7 +113,8 @@ struct BucketDenialsShard {
 }
 
 impl BucketDenials {
-    /// Counts one request to this `bucket`. `values` is called only for a new count.
+    /// Counts one denied request to this `bucket`. `values` is called only if this is the first denial with
+    /// that cause.
     pub fn count(&self, cause: BucketDenialCause, bucket: BucketId, values: impl FnOnce() -> Values) {
         self.add(cause, (1, bucket), values);
     }

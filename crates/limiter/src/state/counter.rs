@@ -1,4 +1,7 @@
 //! Identifies the usage count in the store that a charge is added to.
+//!
+//! *Usage* is the count of tokens for billing, which the store keeps beside the bucket and reports to the
+//! Raft log.
 
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -7,12 +10,14 @@ use quorate_quota::calendar::Window;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, REPORT_WITHIN};
 
+/// Identifies one usage count in the store: that of a bucket in one window.
 #[derive(Clone, Debug)]
 pub struct Counter {
     pub bucket: BucketId,
     pub window: Window,
     pub ttl: Micros,
-    /// The count's encoded label. Empty unless the charge may start the count.
+    /// The encoded description of what is counted, such as the policy and descriptor values. Empty unless the
+    /// charge may create the count.
     pub label: Bytes,
 }
 
@@ -28,7 +33,8 @@ impl Counter {
         AdvanceLabel::marks(&self.label)
     }
 
-    /// Whether this is the count of an [open estimate](quorate_quota::estimates).
+    /// Whether this count stands for an [open estimate](quorate_quota::estimates): a charge that is billed
+    /// only once it is settled.
     pub fn is_of_estimate(&self) -> bool {
         EstimateLabel::marks(&self.label)
     }

@@ -1,4 +1,5 @@
-//! The debts of other regions, as the lease loop has read them in the pool.
+//! The debts that other regions have run up on buckets, as last read from the pool. A debt is tokens that
+//! were charged beyond what a bucket held.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -12,7 +13,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 /// Expired debts are swept whenever the map's size reaches a multiple of this.
 const SWEEP_EVERY: usize = 1_024;
 
-/// The debts of other regions that the pool does not cover, according to the local pool.
+/// For each bucket, the debt of other regions that the pool's tokens do not cover, according to this region's
+/// copy of the pool.
 #[derive(Debug, Default)]
 pub struct RemoteDebts {
     /// The size of the map. It is usually zero, which lets readers skip the lock.
@@ -65,7 +67,7 @@ impl RemoteDebts {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// What remains of the `max` newest debts.
+    /// The remaining amounts of the newest debts, for at most `max` buckets.
     pub fn list(&self, max: usize) -> Vec<(BucketId, UncoveredDebt)> {
         let (debts, now) = (lock(&self.debts), clock::now());
         let mut running: Vec<_> = debts.iter().filter(|(_, debt)| debt.expires > now).collect();

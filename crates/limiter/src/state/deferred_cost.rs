@@ -1,4 +1,8 @@
-//! A cost that the store has yet to be charged.
+//! A cost that was admitted while the store was down, and must be charged to it later.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. *Usage* is the count of tokens for
+//! billing, which the store keeps beside the bucket and reports to the Raft log. A *plan* is the quotas whose
+//! `then` names one prepaid credit, which pays once they are used up.
 
 use super::counter::Counter;
 use super::plan_debts::ChargedPlan;
@@ -8,12 +12,13 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::matching::MatchedCharge;
 
-/// The memory of a cost without its label, with its place in the backlog.
+/// The memory that one deferred cost takes in the queue, not counting its usage label.
 const COST_BYTES: usize = 320;
 
+/// A cost on one bucket or usage count that the store has yet to be charged.
 #[derive(Clone, Debug)]
 pub struct DeferredCost {
-    /// What the request had matched. Its bucket has no window.
+    /// The limit, bucket and cost that the request matched. The bucket's id is the one without a window.
     pub charge: MatchedCharge,
     /// The bucket in the store. `None` if only the usage changes.
     pub bucket: Option<BucketId>,
@@ -21,8 +26,8 @@ pub struct DeferredCost {
     pub scale: Scale,
     /// How the limit refills. `None` for a fixed-window quota.
     pub refill: Option<LimitRefill>,
-    /// Set for an entry that charges nothing. It records what other entries charge a plan with `then`, so
-    /// that credit can take over any excess.
+    /// Set for an entry that charges nothing itself. It records what other entries charge a plan's quotas, so
+    /// that credit can later pay any excess.
     pub plan: Option<Box<ChargedPlan>>,
 }
 
@@ -36,7 +41,7 @@ pub struct LimitRefill {
 }
 
 impl LimitRefill {
-    /// The refill of the policy's whole limit. A window's bucket has no rate.
+    /// The refill rate and capacity of the policy's whole limit. The rate is zero for a fixed-window quota.
     pub fn of(policy: &ActivePolicy, now: Micros) -> Self {
         let (rate, cap) = policy.bound().unwrap_or_default();
         let rate = match policy.count.map(|(_, span)| span).or(policy.policy.slides_over()) {
@@ -68,8 +73,8 @@ impl DeferredCost {
         self.counter.as_ref().is_some_and(|counter| counter.is_of_estimate())
     }
 
-    /// Whether this cost tells the pool an open estimate's true cost, in place of the other costs of its
-    /// settlement.
+    /// Whether this entry tells the pool the actual cost of an open estimate. It is sent instead of the
+    /// settlement's other costs if the store has lost the receipt.
     pub fn is_for_pool(&self) -> bool {
         let label = self.counter.as_ref().and_then(|counter| EstimateLabel::decode(&counter.label));
         matches!(label, Some(EstimateLabel::CostReported(..)))
@@ -84,6 +89,7 @@ impl DeferredCost {
         COST_BYTES + label + self.plan.as_ref().map_or(0, |plan| plan.bytes())
     }
 
+    /// Adds a `later` cost with the same key to this one, after deducting the refill up to `now`.
     pub fn add(&mut self, later: &Self, now: Micros) {
         self.charge = MatchedCharge { cost: self.owed(now) + later.charge.cost, ..later.charge };
         self.refill = later.refill;

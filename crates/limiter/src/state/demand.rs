@@ -1,5 +1,10 @@
-//! Per-bucket state between the limiter and the lease loop: requests report their demand, and the loop
-//! reports its leases.
+//! The per-bucket state through which requests and the lease loop communicate. Requests record their demand,
+//! and *flag* a bucket when it needs a lease. The loop takes *samples* of the demand, and records its leases.
+//!
+//! The *lease loop* is the background task that leases tokens from the pool. The *store* is the region's
+//! Redis, or its in-memory substitute. The *member* is the region's Raft node, and *replicas* are the
+//! region's other daemons. The *reach* is the tokens that the region could get from the pool and from other
+//! regions.
 //!
 //! A bucket of a pooled policy gets an entry only when it runs low, so sparse demand costs no
 //! memory. Everything except [`BucketDemand::changed`] is advisory.
@@ -25,10 +30,12 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 /// The sentinel for `None` in an atomic amount.
 const UNKNOWN: i64 = i64::MIN;
 
-/// A cached copy of the pool's level, which is all that a plainly admitted request needs of a [`Reach`].
+/// A cached copy of the pool's level. A request that the store admits at once needs no more of a [`Reach`]
+/// than this.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolCopy {
     pub level: Tokens,
+    /// The pool's level plus the region's lease, if known.
     pub with_lease: Option<Tokens>,
 }
 
@@ -40,7 +47,8 @@ impl PoolCopy {
     }
 }
 
-/// The default capacity of the table. Further buckets have only their reserve.
+/// The default number of buckets whose demand is tracked. Further buckets get no leases, and have only the
+/// region's reserve.
 pub(crate) const BUCKETS_MAX: usize = 1_000_000;
 const SHARDS: usize = 64;
 /// A full table evicts an entry within about this time after its last request.
@@ -63,7 +71,8 @@ pub enum RequestState {
 #[derive(Clone, Copy, Debug)]
 pub enum Queue {
     Here,
-    /// In the replicas of this member, by their last reports. Those requests may have ended since.
+    /// The requests wait in this member's replicas, according to their last reports. They may have ended
+    /// since.
     Reported,
 }
 
@@ -76,8 +85,10 @@ pub struct BucketDemand {
     pub policy: u32,
     /// The bucket's window, if the policy is a fixed-window quota.
     pub window: Option<Window>,
+    /// The bucket's id without its window.
     name: OnceLock<BucketId>,
     unsampled: Unsampled,
+    /// The largest cost that the store has recently denied.
     largest_unfit: AtomicI64,
     queued_here: AtomicI64,
     queued_reported: AtomicI64,
@@ -85,20 +96,27 @@ pub struct BucketDemand {
     denied_total: AtomicI64,
     level: AtomicI64,
     level_at: AtomicI64,
-    /// Whether a level that was discarded as older may in fact be newer than `level`.
+    /// Whether `level` may be out of date: another reading was discarded as older, but may in fact have been
+    /// newer.
     is_level_doubted: AtomicBool,
+    /// A request that leaves the bucket below this level flags it for a lease.
     low_water: AtomicI64,
+    /// The lease loop asks other regions to return tokens only if they can spare at least this many.
     least_claim: AtomicI64,
-    /// The overdraft that the last request had. `low_water` includes it.
+    /// The region's overdraft (the extra tokens of `approximate` mode) at the last request. `low_water`
+    /// includes it.
     overdraft: AtomicI64,
     pool_level: AtomicI64,
     /// When `pool_level` was read. Zero while it is a guess.
     pool_level_at: AtomicI64,
     /// The [`Reach::with_lease`] that was read with `pool_level`, or [`UNKNOWN`].
     with_lease: AtomicI64,
-    /// The pool's capacity at the last request that used the copy of its level. A change discards the copy.
+    /// The pool's capacity when a request last used `pool_level`. If the capacity changes, that cached level
+    /// is discarded.
     pool_capacity: AtomicI64,
+    /// The largest lease of a quota that the region could hold.
     allottable: Mutex<Option<Tokens>>,
+    /// The tokens that the pool has granted and the store has not received yet.
     incoming: AtomicI64,
     last_request: Mutex<LastRequest>,
     request_state: AtomicU8,
@@ -108,16 +126,19 @@ pub struct BucketDemand {
     /// The time until which the bucket [is blocked](Self::is_blocked), or zero.
     blocked_until: AtomicI64,
     permits: AtomicBool,
+    /// How often the store has gained tokens for this bucket from the lease loop.
     installs: AtomicU64,
-    /// A traced request that needs a lease: see [`quorate_telemetry::trace`].
+    /// The trace of a request that needs a lease, to which the next lease request is linked: see
+    /// [`quorate_telemetry::trace`].
     cause: Mutex<Option<Box<SpanLink>>>,
     /// Notified when a lease is installed or the request state becomes idle.
     pub changed: Notify,
 }
 
-/// What requests have done since the last [`DemandSample`].
+/// The demand that requests have recorded since the lease loop took its last [`DemandSample`].
 #[derive(Debug, Default)]
 struct Unsampled {
+    /// The cost of all requests, admitted or not.
     offered: AtomicI64,
     largest: AtomicI64,
     /// The cost of denied requests. Negative if a request has begun to wait after the last sample counted it
@@ -131,8 +152,9 @@ struct Unsampled {
 }
 
 impl Unsampled {
-    /// Takes the sample and resets the counts. A sample has only amounts, because replicas send it in a fixed
-    /// encoding. So `is_used` becomes a cost of one unit, and each charge in debt a denial of one unit.
+    /// Returns the counts as a sample, and resets them. A sample can hold only token amounts, because
+    /// replicas send it in a fixed encoding. So `is_used` becomes a cost of one unit, and each charge in debt
+    /// a denial of one unit.
     fn take(&self, queued: Tokens) -> DemandSample {
         let take = |amount: &AtomicI64| Tokens(amount.swap(0, Ordering::Relaxed));
         let for_use = Tokens(self.is_used.swap(false, Ordering::Relaxed).into());
@@ -169,7 +191,8 @@ impl BucketDemand {
         demand
     }
 
-    /// The bucket's id without its window, if it may have standing allotments and a caller has named it.
+    /// The bucket's id without its window. It is set by a request, and only for quotas with short windows,
+    /// whose leases carry over from one window to the next.
     pub fn name(&self) -> Option<BucketId> {
         self.name.get().copied()
     }
@@ -234,8 +257,8 @@ impl BucketDemand {
         (Tokens(self.level.load(Ordering::Relaxed)), Micros(self.level_at.load(Ordering::Relaxed)))
     }
 
-    /// Whether the bucket is not blocked, and the pool has the part of `cost` that the store lacks, after
-    /// its debt. A pool with fewer than `least` tokens counts as empty.
+    /// Whether a lease could supply the part of `cost` that the store lacks, after paying the store's debt.
+    /// False if the bucket is blocked, or the pool has fewer than `least` tokens.
     pub fn pool_can_supply(&self, cost: Tokens, least: Tokens) -> bool {
         let own = self.level().0 - Tokens(self.overdraft.load(Ordering::Relaxed));
         !self.is_blocked() && self.pool_level() >= (cost - own).max(least)
@@ -247,7 +270,8 @@ impl BucketDemand {
         self.unsampled.take(self.waiting())
     }
 
-    /// The largest cost that did not fit, since the last call at which no request waited.
+    /// The largest cost that the store has denied. This call resets the value, unless requests are waiting
+    /// for a lease.
     pub fn take_largest_unfit(&self) -> Option<Tokens> {
         let cost = match self.waiting().is_positive() {
             true => self.largest_unfit.load(Ordering::Relaxed),
@@ -336,8 +360,8 @@ impl BucketDemand {
         self.pool_level_at.store(clock::now().0, Ordering::Relaxed);
     }
 
-    /// The largest allotment of a quota that the region could have, as the lease loop last read it. Unlike
-    /// the pool's level, it stays the same while tokens move between the pool and the store.
+    /// The largest lease of a quota that the region could hold, as the lease loop last read it. Unlike the
+    /// pool's level, it stays the same while tokens move between the pool and the store.
     pub(crate) fn allottable(&self) -> Option<Tokens> {
         *lock(&self.allottable)
     }
@@ -348,8 +372,8 @@ impl BucketDemand {
         *lock(&self.allottable) = Some(reach.with_lease());
     }
 
-    /// The copy of the pool's level, if it was set at most `age` ago. After a change of the pool's `capacity`
-    /// there is none, because it may be of the former limit.
+    /// The cached level of the pool, if it is at most `age` old. `None` also if the pool's `capacity` has
+    /// changed, because the level may belong to the former limit.
     pub fn pool_copy_within(&self, age: Micros, capacity: Tokens) -> Option<PoolCopy> {
         if self.pool_capacity.load(Ordering::Relaxed) != capacity.0 {
             self.pool_level_at.store(0, Ordering::Relaxed);
@@ -382,7 +406,7 @@ impl BucketDemand {
     }
 
     /// Whether the bucket gets no lease even while the pool is reachable: its last lease request failed, or
-    /// the pool's ledgers have no room for it.
+    /// the pool has no memory left to record its leases.
     pub fn is_blocked(&self) -> bool {
         let until = Micros(self.blocked_until.load(Ordering::Relaxed));
         until.is_positive() && clock::now() < until
@@ -399,12 +423,13 @@ impl BucketDemand {
         self.blocked_until.store(until.unwrap_or_default().0, Ordering::Relaxed);
     }
 
-    /// Whether the bucket holds permits. A policy that changes to or from permits gets new buckets.
+    /// Whether the bucket belongs to a concurrency limit. A policy that changes to or from such a limit gets
+    /// new buckets.
     pub fn is_permits(&self) -> bool {
         self.permits.load(Ordering::Acquire)
     }
 
-    /// Marks the bucket as one of permits. Call this before the bucket is first flagged.
+    /// Marks the bucket as belonging to a concurrency limit. Call this before the bucket is first flagged.
     pub fn mark_permits(&self) {
         self.permits.store(true, Ordering::Release);
     }
@@ -425,7 +450,7 @@ impl BucketDemand {
         }
     }
 
-    /// The fewest spare tokens in other regions that the lease loop would claim.
+    /// The lease loop asks other regions to return tokens only if they can spare at least this many.
     pub fn least_claim(&self) -> Tokens {
         Tokens(self.least_claim.load(Ordering::Relaxed))
     }
@@ -457,8 +482,8 @@ impl BucketDemand {
         }
     }
 
-    /// Whether a request began to wait after the lease loop's sample, so that the loop's decision to ask for
-    /// no lease did not consider it.
+    /// Whether a request began to wait after the lease loop's last sample. If the loop has decided to ask for
+    /// no lease, it did so without knowing of that request.
     pub(crate) fn has_latecomers(&self) -> bool {
         self.latecomers.has_any()
     }
@@ -491,7 +516,8 @@ impl BucketDemand {
         self.changed.notify_waiters();
     }
 
-    /// The number of installs. Waiting requests compare it so that they miss none.
+    /// How often the store has gained tokens for this bucket. A waiting request compares this count, so that
+    /// it misses no lease.
     pub fn installs(&self) -> u64 {
         self.installs.load(Ordering::Acquire)
     }
@@ -519,8 +545,8 @@ pub struct DemandTable {
     wake: Notify,
     len: AtomicUsize,
     capacity: usize,
-    /// Limits each customer's part of the entries beyond `capacity`, for buckets with keys beside the
-    /// customer's.
+    /// Divides the entries beyond `capacity` fairly among customers. It applies to buckets that other keys
+    /// select in addition to the customer's.
     beyond_capacity: KeyRoom,
     has_refused: AtomicBool,
     wait_slots: Semaphore,
@@ -553,7 +579,7 @@ impl DemandTable {
         WAITING_MAX - self.wait_slots.available_permits()
     }
 
-    /// The most entries, apart from those of customers.
+    /// The most buckets that the table tracks. Only registered customers' buckets may exceed this.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
@@ -575,8 +601,8 @@ impl DemandTable {
         self.insert_within(self.capacity, (policy, bucket), window, pool_level)
     }
 
-    /// Like [`Self::get_or_insert`], for a full table. Customers' own buckets may fill it to twice its
-    /// capacity, and their buckets with further keys to one and a half times.
+    /// Like [`Self::get_or_insert`], for a full table. Buckets that only a customer's key selects may fill it
+    /// to twice its capacity. Customers' buckets with additional keys may fill it to one and a half times.
     pub(crate) fn insert_beyond_capacity(
         &self,
         tenant: Tenant,
@@ -620,7 +646,7 @@ impl DemandTable {
         Some(demand)
     }
 
-    /// Whether a bucket has found no room since the last call.
+    /// Whether the table has turned a bucket away for lack of room since the last call.
     pub fn take_refusal(&self) -> bool {
         self.has_refused.swap(false, Ordering::Relaxed)
     }

@@ -1,8 +1,10 @@
 //! Counts each customer's recent denials, so that support can explain them. No decision depends on the
 //! counts.
 //!
-//! The counts wait here for up to an hour, until a replica sends them to its member, or a member moves them
-//! to its history.
+//! The *member* is the region's Raft node, and *replicas* are the region's other daemons.
+//!
+//! The counts stay here for up to an hour. A replica sends them to its member, and a member moves them to its
+//! long-term record of denials.
 //!
 //! Each minute has its own memory limit, so a flood loses counts only in the minutes in which it lasts.
 //! Callers choose names freely, so unregistered names may take only half of that memory.
@@ -17,10 +19,11 @@ use std::iter::repeat;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const MINUTE: Micros = Micros::seconds(60);
-/// The past minutes that are kept beside the running one.
+/// How many past minutes of counts are kept, in addition to the current minute.
 const MINUTES_KEPT: i64 = 60;
 const SHARDS: usize = 16;
-/// The most counts of one shard and minute. A full log takes about 25 MiB, and at most 40 MiB more for names.
+/// The most distinct causes (customer, policy and reason) in one shard and minute. A full log takes about 25
+/// MiB, and at most 40 MiB more for names.
 const COUNTS_MAX: usize = 256;
 
 /// Minutes since the Unix epoch.
@@ -61,11 +64,12 @@ pub type CustomerDenialCause = (CustomerId, u32, Reason);
 /// The names of unregistered tenants, which may be known nowhere else.
 pub type Names = BTreeMap<CustomerId, Box<str>>;
 
-/// What is known of one cause's denials beside their number. It is stored and sent, so it must not change.
-/// The counts of releases before 0.7.0 have the default.
+/// Details of the denials for one customer, policy and reason. This type is stored and sent, so its encoding
+/// must not change. Counts from releases before 0.7.0 have the default value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Detail {
-    /// How many of these requests an earlier limit has denied too, so that they are counted there as well.
+    /// How many of these requests were also denied by an earlier limit, and are therefore counted under that
+    /// limit too.
     pub repeats: u32,
     /// Whether the denying limit is shared with others, and not the customer's own.
     pub is_shared: bool,
@@ -75,6 +79,7 @@ pub struct Detail {
 }
 
 impl Detail {
+    /// Merges in the details of `later` denials with the same cause.
     pub fn absorb(&mut self, later: &Self) {
         self.repeats = self.repeats.saturating_add(later.repeats);
         self.is_shared |= later.is_shared;
@@ -114,11 +119,12 @@ pub struct Tally {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refused {
     Nobody,
+    /// Only denials of unregistered tenants may be missing.
     Strangers,
     Anybody,
 }
 
-/// Counts on their way from a replica to its member, each with its shard and minute.
+/// Denial counts on their way from a replica to its member, each with its shard and minute.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DenialHandover(Vec<(usize, Minute, HandoverCounts)>);
 
@@ -143,6 +149,7 @@ struct MinuteCounts {
 #[derive(Debug, Default)]
 struct DenialLogShard(BTreeMap<Minute, MinuteCounts>);
 
+/// The recent denials of each customer, by minute.
 #[derive(Debug, Default)]
 pub struct DenialLog([Mutex<DenialLogShard>; SHARDS]);
 
@@ -173,7 +180,8 @@ impl DenialLog {
         (0..SHARDS).flat_map(|index| std::mem::take(&mut self.shard(index).0)).map(tally).collect()
     }
 
-    /// Removes the oldest minute of each shard, which bounds the message.
+    /// Removes and returns the oldest minute of each shard, for the member. Taking only one minute bounds the
+    /// message's size.
     #[must_use]
     pub fn take(&self) -> (DenialHandover, HandoverDetails) {
         let oldest = |index| {

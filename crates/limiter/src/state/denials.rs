@@ -1,6 +1,10 @@
 //! A cache of denials: a bucket that cannot have refilled since the store denied it is denied again without a
 //! store call.
 //!
+//! The *store* is the region's Redis, or its in-memory substitute. The *lease loop* is the background task
+//! that leases tokens from the pool. The *reserve* is the part of a limit that a region may spend without a
+//! lease.
+//!
 //! Most requests to an empty bucket are immediate retries. The cache keeps the level of each recently denied
 //! bucket. Until a request's cost could have refilled, at the fastest possible clocks and rates, the store
 //! would deny it too. The cache accounts for every source of tokens:
@@ -30,8 +34,8 @@ use std::sync::{Mutex, MutexGuard};
 
 /// The lifetime of a cached denial.
 pub const DENIAL_TTL: Micros = Micros::millis(100);
-/// The lifetime of a cached denial where other daemons use the buckets, and their refunds go unseen. It still
-/// absorbs a flood.
+/// The lifetime of a cached denial if other daemons use the same store, since this daemon does not see their
+/// refunds. Even this short time absorbs a flood of retries.
 const SHARED_DENIAL_TTL: Micros = Micros::millis(2);
 const SHARDS: usize = 64;
 /// Slots per shard; all 2,048 take 464 KiB. Buckets that share a slot evict each other.
@@ -45,8 +49,9 @@ const ROUNDING: Micros = Micros(10);
 #[derive(Debug)]
 pub struct DenialCache {
     shards: Vec<Mutex<[CacheSlot; SLOTS]>>,
-    /// Entries from an earlier epoch are invalid.
+    /// Grows with each `invalidate_all`. Denials that were cached under an earlier value are invalid.
     epoch: AtomicU64,
+    /// Whether other daemons use the same store, so that `SHARED_DENIAL_TTL` applies.
     is_shared: AtomicBool,
 }
 
@@ -211,7 +216,8 @@ impl CachedDenial {
         Some(self.answer(TakenCharge { level, ..self.result }, since))
     }
 
-    /// Replays the cached denial of a sliding limit, whose answer tells the wait for one cost only.
+    /// Replays the cached denial of a sliding limit, but only for the same cost: the store's answer gives the
+    /// wait for that cost alone.
     fn replay_slots(&self, charge: &TakeCharge, age_max: Micros, now: Micros) -> Option<Taken> {
         let (mut result, since) = (self.result, (now - self.answered).or_zero());
         if charge.cost != self.cost

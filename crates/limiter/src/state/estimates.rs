@@ -1,4 +1,6 @@
 //! The open estimates that this daemon has just admitted, which the Raft log may not have yet.
+//!
+//! An *open estimate* is a charge that counts against its limits, but is not billed until it is settled.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -8,12 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The length of a generation. The log has normally heard of an estimate after this time, and the daemon
-/// remembers the estimate for up to twice as long.
+/// Estimates are summed in time slices (generations) of this length, and the last two slices are kept. The
+/// Raft log has normally heard of an estimate after this time.
 const GENERATION: Micros = Micros::seconds(2);
-/// The most buckets in each of two generations.
+/// The most buckets whose estimates are summed in each of the two time slices.
 const GENERATION_MAX: usize = 100_000;
 
+/// The tokens of this daemon's open estimates of the last few seconds, by bucket.
 #[derive(Debug, Default)]
 pub struct RecentEstimates {
     are_held: AtomicBool,
@@ -22,7 +25,7 @@ pub struct RecentEstimates {
 }
 
 impl RecentEstimates {
-    /// Whether the log keeps estimates open. False until an upgrade from 0.7.0 is finished.
+    /// Whether the cluster supports open estimates. False until an upgrade from 0.7.0 is finished.
     pub fn are_held(&self) -> bool {
         self.are_held.load(Relaxed)
     }
@@ -31,7 +34,8 @@ impl RecentEstimates {
         self.are_held.store(are_held, Relaxed);
     }
 
-    /// Adds whole tokens to buckets, for an estimate of this `age`. A settlement passes negative tokens.
+    /// Adds an estimate's `charges`, in whole tokens, to the time slice of `age` ago. A settlement passes
+    /// negative tokens.
     pub(crate) fn add(&self, charges: impl Iterator<Item = (BucketId, i64)>, age: Micros) {
         let (mut generations, now) = (lock(&self.tokens), generation_at(clock::now()));
         let number = generation_at(clock::now() - age.or_zero());

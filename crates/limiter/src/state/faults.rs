@@ -1,4 +1,9 @@
-//! What a daemon knows of the faults that keep tokens from its callers.
+//! What a daemon knows of faults: outages of the Raft log, data losses in the store, and operators' fail-open
+//! orders. The region is *cut off* while it gets no answer from the pool.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *member* is the region's Raft node,
+//! and *replicas* are the region's other daemons. The *lease loop* is the background task that leases tokens
+//! from the pool. A region *decides alone* when it admits requests by the whole limit, without leases.
 
 use super::link::Link;
 use crate::lock;
@@ -14,11 +19,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// The memory for leases counts as full for this long after it last was, since eviction frees only a little
-/// at a time.
+/// The memory for leases counts as full for this long after it was last found full, since eviction frees only
+/// a little at a time.
 pub const MEMORY_LACK_LASTS: Micros = Micros::seconds(5);
 
-/// A time in which the region got no answer from the pool, on the daemon's clock.
+/// A period in which the region got no answer from the pool. Times are on the daemon's clock.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
     since: Micros,
@@ -32,7 +37,7 @@ struct Outage {
 pub struct Losses {
     /// Whether the store has lost its data, and the pool has not heard of that yet.
     pub is_unreported: bool,
-    /// By policy id: the part of the limit that even an unused bucket lacks.
+    /// By policy id: the fraction of the limit that counts as spent even in an unused bucket.
     pub withheld: BTreeMap<u32, Fraction>,
 }
 
@@ -47,8 +52,8 @@ pub struct FailOpen {
     pub reason: Arc<str>,
 }
 
-/// All fail-open orders of a region. They pass through its store to the replicas, and to whoever is in charge
-/// next.
+/// All fail-open orders of a region. They are kept in its store, from which its replicas and its next member
+/// read them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailOpens {
     /// Grows whenever an operator begins or ends an order.
@@ -70,14 +75,16 @@ impl FailOpens {
 pub struct Faults {
     is_pool_stale: AtomicBool,
     outage: ArcSwapOption<Outage>,
-    /// When the log last answered too late, on the daemon's clock.
+    /// When the Raft log last answered too slowly, on the daemon's clock.
     slow_at: ArcSwapOption<Micros>,
     /// Until this time, some buckets may get no lease because the memory for leases is full.
     lacks_memory_until: AtomicI64,
+    /// Whether this is a new installation that Redis has yet to confirm.
     is_unconfirmed: AtomicBool,
+    /// Whether the store is refused because it may evict keys.
     refuses_store: AtomicBool,
     losses: ArcSwap<Losses>,
-    /// Set if the store's dataset began with a loss.
+    /// How the store's current data began. Set only if that was after a data loss.
     origin: ArcSwapOption<DatasetOrigin>,
     fail_opens: Mutex<FailOpens>,
 }
@@ -88,13 +95,14 @@ impl Faults {
         Link::of(self.is_pool_stale.load(Ordering::Relaxed), is_cut_off)
     }
 
-    /// See [`Link::is_pool_stale`].
+    /// Sets whether Raft has lost its majority, so that the daemon's copy of the pool stands still. See
+    /// [`Link::is_pool_stale`].
     pub fn set_pool_stale(&self, is_stale: bool) {
         self.is_pool_stale.store(is_stale, Ordering::Relaxed);
     }
 
-    /// Sets whether the store is refused because it may evict keys. While it is, requests that count money
-    /// get no decision.
+    /// Sets whether the store is refused because it may evict keys. While it is, requests that match a billed
+    /// or prepaid policy get no decision.
     pub fn refuse_store(&self, is_refused: bool) {
         self.refuses_store.store(is_refused, Ordering::Relaxed);
     }
@@ -120,8 +128,8 @@ impl Faults {
         self.slow_at.load().as_deref().copied()
     }
 
-    /// The time since the last outage began, or since the log last answered too late, whichever is later.
-    /// Zero if neither has happened.
+    /// The time since the last outage began, or since the Raft log last answered too slowly, whichever is
+    /// later. Zero if neither has happened.
     pub(crate) fn since_cut_off_or_slow(&self) -> Micros {
         let since = self.outage().map(|outage| outage.since).max(self.slow_at());
         since.map_or(Micros::ZERO, |since| clock::now() - since)
@@ -161,6 +169,7 @@ impl Faults {
         self.is_unconfirmed.load(Ordering::Relaxed)
     }
 
+    /// Whether the memory for leases was full within the last `MEMORY_LACK_LASTS`.
     pub fn lacks_memory(&self) -> bool {
         let until = Micros(self.lacks_memory_until.load(Ordering::Relaxed));
         until.is_positive() && clock::now() < until
@@ -172,7 +181,7 @@ impl Faults {
         policy.short_fill_time().is_some_and(|fill| clock::now() < caught_up_at.min(ended + fill))
     }
 
-    /// See [`Link::is_cut_off`].
+    /// Records the start or the end of an outage of the pool. See [`Link::is_cut_off`].
     pub fn set_cut_off(&self, is_cut_off: bool) {
         match (self.link().is_cut_off(), is_cut_off) {
             (false, true) => self.set_outage(Micros::ZERO, None),
@@ -181,7 +190,8 @@ impl Faults {
         }
     }
 
-    /// Notes that the log answers too late. The daemon decides alone for a while, but is not cut off.
+    /// Notes that the Raft log answers too slowly. The daemon then decides alone for a while, but does not
+    /// count as cut off.
     pub fn note_slowness(&self) {
         if !self.link().is_cut_off() {
             self.slow_at.store(Some(Arc::new(clock::now())));
@@ -215,7 +225,7 @@ impl Faults {
         self.lost_at().is_some()
     }
 
-    /// The store time at which the dataset began, if that was after a loss.
+    /// The time on the store's clock at which its current data began, if that was after a data loss.
     pub fn lost_at(&self) -> Option<Micros> {
         self.origin.load().as_deref().map(|origin| origin.start)
     }
@@ -234,7 +244,8 @@ impl Faults {
         )
     }
 
-    /// The part of a quota's overdraft that the level of its bucket lacks, because data was lost.
+    /// How many tokens of a quota's overdraft (the extra tokens of `approximate` mode) count as spent only
+    /// because the store has lost its data.
     pub fn lost_overdraft(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Tokens {
         if !shape.is_windowed() || !shape.overdraft.is_positive() || self.lost_at().is_none() {
             return Tokens::ZERO;
@@ -242,7 +253,8 @@ impl Faults {
         (shape.cap - self.unused_bucket(shape, initial, now).level()).clamp(Tokens::ZERO, shape.overdraft)
     }
 
-    /// What an unused bucket lacks at store time `now`, because data was lost or its policy has changed.
+    /// How far even an unused bucket is below full at store time `now`, because data was lost or its policy
+    /// has changed.
     pub(crate) fn lack_of(&self, shape: ReserveShape, initial: AbsentBucket, now: Micros) -> Tokens {
         let unused_bucket = self.unused_bucket(shape, initial, now);
         unused_bucket.cap() - unused_bucket.level()
@@ -262,7 +274,8 @@ impl Faults {
         lock(&self.fail_opens).clone().shifted(ahead)
     }
 
-    /// The inverse of [`Self::fail_opens`].
+    /// Replaces the fail-open orders with ones whose times are on a clock that is `ahead` of the daemon's.
+    /// This is the inverse of [`Self::fail_opens`].
     pub fn set_fail_opens(&self, fail_opens: FailOpens, ahead: Micros) {
         *lock(&self.fail_opens) = fail_opens.shifted(Micros::ZERO - ahead);
     }

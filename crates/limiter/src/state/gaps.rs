@@ -1,10 +1,10 @@
-//! Counts the gaps, the occasions on which a daemon of the region may have lost usage, until the log knows of
-//! them.
+//! Counts *gaps*: the occasions on which a daemon of the region may have lost billable usage. Each must be
+//! recorded in the Raft log.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-/// How many gaps were found, and how many the log knows of. Gaps are numbered from 1, and one report tells
-/// the log of all up to a number.
+/// How many gaps in usage were found, and how many of them the Raft log has recorded. Gaps are numbered from
+/// 1, and one log entry covers all gaps up to a number.
 #[derive(Debug, Default)]
 pub struct FoundGaps {
     found: AtomicU64,
@@ -22,7 +22,7 @@ impl FoundGaps {
         self.found.load(SeqCst)
     }
 
-    /// The number of the last gap, unless the log knows of it.
+    /// The number of the newest gap, if the Raft log has not recorded it yet.
     #[must_use]
     pub fn unlogged(&self) -> Option<u64> {
         Some(self.found()).filter(|last| !self.is_logged(*last))

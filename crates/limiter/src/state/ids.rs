@@ -8,6 +8,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::sync::{Mutex, OnceLock};
 
+/// The source of random 128-bit ids. A simulation can seed it.
 #[derive(Debug, Default)]
 pub struct Ids {
     seeded: OnceLock<Mutex<SmallRng>>,

@@ -1,7 +1,11 @@
-//! When the store last admitted something of each sliding limit with `on_store_failure: local`.
+//! Records when the store last admitted a request to each bucket of a sliding limit with `on_store_failure:
+//! local`. Such a policy is *watched*.
 //!
-//! The region's share of such a bucket is free one window later, so the local buckets can serve it from the
-//! start of an outage. A bucket that may have been used counts as used.
+//! The *store* is the region's Redis, or its in-memory substitute. *Local buckets* are the in-memory buckets
+//! of `on_store_failure: local`.
+//!
+//! One window after its last use, the region's share of such a bucket is free again. The local buckets can
+//! then serve it from the very start of an outage. In doubt, a bucket counts as used.
 
 use crate::lock;
 use crate::policy::active::ActivePolicies;
@@ -13,7 +17,7 @@ use quorate_store::memory::MemoryStore;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
-/// The number of cells that all buckets are hashed to. The cells take at most 30 MB.
+/// The size of the hash table of last uses. Buckets that collide share a cell. The table takes at most 30 MB.
 const CELLS: u32 = 400_000;
 const NEVER: Micros = Micros(i64::MIN / 2);
 
@@ -28,7 +32,8 @@ struct LastUseTable {
     /// Any bucket may have been used until this time, without being recorded here.
     unwatched_until: Micros,
     watched: BTreeSet<u32>,
-    /// The first policy id that has never been used. `None` until that is known.
+    /// The lowest policy id that has never been in force, so that no bucket of it has been used. `None` until
+    /// that is known.
     first_new: Option<u32>,
 }
 
@@ -36,6 +41,7 @@ struct LastUseTable {
 struct LastUseCell {
     /// The number of requests in flight to the store.
     in_flight: u32,
+    /// When the store last admitted a request, or the local buckets did in an earlier outage.
     by_store: Micros,
     /// The last use by the local buckets, and the start of that outage.
     by_local_buckets: (Micros, Micros),
@@ -91,7 +97,8 @@ impl LastUse {
         InFlightGuard { last_use: Arc::clone(self), cells, is_admitted: false }
     }
 
-    /// The last use of a bucket, apart from local use in the outage that started at `began`.
+    /// When a bucket was last used, not counting the local buckets' use of it in the outage that started at
+    /// `began`.
     pub fn last_use_before(&self, bucket: BucketId, began: Micros) -> Micros {
         let table = lock(&self.table);
         let last = match table.cells.get(&cell_of(bucket)) {

@@ -1,10 +1,14 @@
-//! The state of a daemon's link to the pool.
+//! Whether a daemon can reach the pool, which Raft replicates.
+//!
+//! The *lease loop* is the background task that leases tokens from the pool. The *member* is the region's
+//! Raft node, and *replicas* are the region's other daemons.
 
-/// Whether the daemon can reach the pool. Two observers set this, each at its own pace. Raft knows whether it
-/// reaches a majority, and the lease loop whether its proposals are answered. A replica has both from its
-/// member, and adds the member's silence.
+/// Whether the daemon can reach the pool. This combines two signals, which change at different times. Raft
+/// knows whether it reaches a majority, and the lease loop knows whether its proposals are answered. A
+/// replica gets both signals from its member, and is also cut off if the member falls silent.
 ///
-/// A slow log leaves the link up: see [`Faults::note_slowness`](super::faults::Faults::note_slowness).
+/// A Raft log that is merely slow leaves the link up: see
+/// [`Faults::note_slowness`](super::faults::Faults::note_slowness).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
     Up,
@@ -32,7 +36,8 @@ impl Link {
         matches!(self, Self::Silent | Self::Partitioned)
     }
 
-    /// Whether the daemon's copy of the pool stands still, and what the region sends there would be lost.
+    /// Whether Raft reaches no majority. The daemon's copy of the pool then stands still, and anything that
+    /// the region sends to the pool would be lost.
     #[must_use]
     pub fn is_pool_stale(self) -> bool {
         matches!(self, Self::Stale | Self::Partitioned)

@@ -1,5 +1,8 @@
-//! `on_store_failure: local`: in-memory buckets take over while the store is down, and their usage is repaid
-//! afterwards.
+//! `on_store_failure: local`: in-memory *local buckets* decide while the store is down. What they admit is a
+//! *debt*, which is *repaid* afterwards by charging it to the store.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. A *permit* is one slot of a concurrency
+//! limit.
 //!
 //! The global bound still holds:
 //!
@@ -29,9 +32,10 @@ use tokio::sync::{Notify, OnceCell};
 
 /// The most buckets with usage to repay. At this limit no further bucket is served locally.
 const DEBTS_MAX: usize = 100_000;
-/// A debt outlasts its window by this much, since the window's end is an estimate.
+/// The debt of a quota is kept this long after its window's end, since that end is only an estimate.
 const WINDOW_MARGIN: Micros = Micros::seconds(60);
 
+/// The in-memory buckets that decide while the store is down, and their debts to the store.
 pub struct LocalBuckets {
     local: MemoryStore,
     pub last_use: Arc<LastUse>,
@@ -44,7 +48,8 @@ pub struct LocalBuckets {
     repayments: Mutex<HashMap<BucketId, Repayment>>,
 }
 
-/// A repayment in flight. Concurrent requests share its result. If the payer is cancelled, another pays.
+/// A repayment in flight. Concurrent requests share its result. If the request that sends it is cancelled,
+/// another request sends it.
 type Repayment = Arc<OnceCell<Result<(), StoreError>>>;
 
 /// Usage of a local bucket that the store has yet to be charged.
@@ -58,12 +63,13 @@ struct LocalBucketDebt {
 /// What the background repayment needs to find a debt's bucket.
 #[derive(Clone, Copy)]
 pub struct Debtor {
-    /// The first charge, under the policy of that time.
+    /// The first charge that was made to the bucket in the outage, under the policy of that time.
     pub charge: Charge,
-    /// What the request had matched. Its bucket has no window.
+    /// The limit and bucket that the request matched. The bucket's id is the one without a window.
     pub matched: Option<MatchedCharge>,
 }
 
+/// What one local bucket has admitted, in the form in which the store will be charged.
 #[derive(Clone)]
 enum OutageDebt {
     Bucket {
@@ -94,7 +100,7 @@ impl OutageDebt {
         }
     }
 
-    /// Subtracts an earlier state of this debt. Returns whether nothing is left.
+    /// Subtracts the part of this debt that has been `paid`. Returns whether nothing is left.
     fn subtract(&mut self, paid: &Self) -> bool {
         match (self, paid) {
             (Self::Bucket { tokens, .. }, Self::Bucket { tokens: paid, .. }) => {
@@ -158,8 +164,8 @@ impl LocalBuckets {
         }
     }
 
-    /// Takes from the local buckets, or returns `None` if they cannot serve. A request has `matched` one
-    /// limit for each charge.
+    /// Charges the local buckets instead of the store, or returns `None` if they cannot serve. `matched` has
+    /// the matched limit of each charge, and may be empty.
     pub async fn take(&self, take: Take, matched: &[MatchedCharge]) -> Option<Taken> {
         if take.charges.is_empty() || self.is_disabled.load(Ordering::SeqCst) {
             return None;
@@ -270,8 +276,8 @@ impl LocalBuckets {
         }
     }
 
-    /// Reads up to `count` debts `after` a bucket, and drops those that have run out. Returns the others, and
-    /// the bucket to go on after unless these were the last.
+    /// Reads the next `count` debts that follow the bucket `after`, and drops the expired ones. Returns the
+    /// others, and the cursor for the next call, which is `None` at the end.
     pub fn page(&self, after: Option<BucketId>, count: usize) -> (Vec<Debtor>, Option<BucketId>) {
         let (now, mut debts) = (self.local.now(), lock(&self.debts));
         let rest = debts.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
@@ -324,8 +330,8 @@ impl LocalBuckets {
     }
 }
 
-/// How long a local charge must be remembered: after this time the store's bucket would have made up for it,
-/// and for all earlier ones.
+/// How long the debt of a local charge must be kept. After this time the store's bucket would have recovered
+/// from that charge and all earlier ones.
 fn lasts(charge: &Charge) -> Micros {
     match charge {
         Charge::Bucket(TakeCharge { shape, initial, debt, .. }) => match (shape.slide(), initial.window()) {
@@ -372,8 +378,8 @@ async fn pay_counts<S: Store>(store: &S, mut debts: Vec<CountCharge>) -> Result<
         debt.enforce = debt.debt_max.is_none();
         return Ok(store.take(take(&debts)).await?.allowed);
     }
-    // Each id gets all of its permits or none. With none, its holder learns at renewal that the handle is
-    // unknown.
+    // Each permit id gets all of its permits or none. If it gets none, its holder is told at the next renewal
+    // that the handle is unknown.
     debts.iter_mut().for_each(|debt| debt.enforce = false);
     for batch in debts.chunks(CHARGES_MAX) {
         store.take(take(batch)).await?;
@@ -381,7 +387,7 @@ async fn pay_counts<S: Store>(store: &S, mut debts: Vec<CountCharge>) -> Result<
     Ok(true)
 }
 
-/// Folds a local charge into the debt of its counted bucket.
+/// Adds a local charge to the debt of a concurrency limit or a `split` sliding limit.
 fn add_count_debt(all: &mut Vec<CountCharge>, charge: &CountCharge) {
     match charge.action {
         CountAction::Count if charge.kind == CountKind::Permits => {}

@@ -22,7 +22,7 @@ use std::sync::{Mutex, MutexGuard};
 
 /// The most buckets that the meter tracks.
 pub const TRACKED_MAX: usize = SHARDS * SHARD_MAX;
-/// A bucket without requests for this many readings is dropped.
+/// A bucket is no longer tracked once `Meter::read` has been called this many times without a request to it.
 const IDLE_READINGS: u32 = 60;
 /// A bucket's label is truncated to this length.
 pub const LABEL_BYTES_MAX: usize = 128;
@@ -111,9 +111,10 @@ struct MeterShard {
 struct MeterCounts {
     admitted: Tokens,
     denied: Tokens,
-    /// The part of `admitted` that was not [`MeteredCharge::checked`].
+    /// The part of `admitted` that the store did not check against the limit: see [`MeteredCharge::checked`].
     unchecked: Tokens,
     refunded: Tokens,
+    /// The number of requests that `on_store_failure` decided.
     fallbacks: u64,
     decisions: Decisions,
 }
@@ -122,9 +123,11 @@ struct MeterCounts {
 struct MeteredBucket {
     policy: u32,
     label: Box<str>,
+    /// How busy the bucket has been lately. The bucket with the lowest weight is replaced first.
     weight: u64,
     counts: MeterCounts,
     remaining: u64,
+    /// The number of readings since the bucket's last request.
     idle: u32,
     total: MeterCounts,
 }
@@ -165,7 +168,7 @@ pub struct BucketReading {
     pub admitted: Tokens,
     /// Tokens denied.
     pub denied: Tokens,
-    /// The part of `admitted` that was not [`MeteredCharge::checked`].
+    /// The part of `admitted` that the store did not check against the limit: see [`MeteredCharge::checked`].
     pub unchecked: Tokens,
     /// Tokens refunded.
     pub refunded: Tokens,
@@ -173,7 +176,7 @@ pub struct BucketReading {
     pub total: Tokens,
     /// The remaining whole tokens, as reported to the last caller.
     pub remaining: u64,
-    /// Readings since the last request.
+    /// How many times the meter has been read since the bucket's last request.
     pub idle: u32,
 }
 
@@ -219,7 +222,7 @@ impl Meter {
         }
     }
 
-    /// Counts what a settlement or another region has refunded, which the bucket may admit again.
+    /// Counts tokens that a settlement or another region has refunded. The bucket may admit them again.
     pub fn refund(&self, policy: u32, bucket: &BucketId, tokens: Tokens) {
         if let Some(tracked) = self.shard(bucket).buckets.get_mut(bucket).filter(|t| t.policy == policy) {
             tracked.counts.refunded += tokens;
@@ -233,7 +236,8 @@ impl Meter {
         counts.fallbacks = counts.fallbacks.saturating_add(1);
     }
 
-    /// Adds one of `parts` equal parts of a replica's reading.
+    /// Adds `1/parts` of the token counts in a replica's `reading`. Counts that are not divided are added
+    /// only with `part` 0.
     pub fn add_part(&self, reading: &MeterReading, part: i64, parts: i64) {
         for (policy, read) in &reading.policies {
             let mut shard = lock(&self.shards[0]);
@@ -384,9 +388,9 @@ impl PolicyReading {
 /// Sorts buckets by how much they matter to an operator. `traffic` gives a bucket's policy, and the tokens
 /// that it has admitted and denied.
 ///
-/// Tokens of two policies may be of other units, such as requests and micro-dollars. So the policies take
-/// turns: each brings its busiest bucket, then its second, and so on. One that denies counts as busier than
-/// any that does not, and one without traffic comes last.
+/// Two policies may count in different units, such as requests and micro-dollars. So the policies take turns:
+/// first comes each policy's busiest bucket, then each one's second, and so on. A bucket that denies counts
+/// as busier than any that does not, and a bucket without traffic comes last.
 pub fn rank_hottest<T, P: Hash + Eq>(buckets: &mut Vec<T>, traffic: impl Fn(&T) -> (P, [u64; 2])) {
     buckets.sort_by_cached_key(|bucket| {
         let (_, [admitted, denied]) = traffic(bucket);

@@ -8,8 +8,9 @@
 //! not, it is denied with [`Reason::TooManyBuckets`] and leaves no state. This only denies, so it widens no
 //! limit, and it does not affect existing buckets.
 //!
-//! A registered customer's own buckets need no voucher, because the number of customers has its own limit.
-//! Its buckets with further keys may exceed each cap, within a [`KeyRoom`].
+//! A bucket that only a registered customer's key selects needs no voucher, because the number of customers
+//! has its own limit. A customer's buckets with *further keys*, such as one for each of its users, may exceed
+//! each cap within a [`KeyRoom`].
 //!
 //! [`Reason::TooManyBuckets`]: quorate_quota::verdict::Reason::TooManyBuckets
 
@@ -37,11 +38,11 @@ const VOUCHER: i64 = 1_000_000;
 /// The log's repeat filter is not enough here. It formats and counts every event under one lock, and callers
 /// control how many there are.
 const WARN_EVERY: Micros = Micros::seconds(10);
-/// The extra room for customers' buckets with further keys is the cap on buckets divided by this. There is
-/// none once the store holds twice the cap.
+/// Customers' buckets with further keys may exceed the cap on stored buckets by that cap divided by this.
+/// They get no extra room once the store holds twice the cap.
 const ROOM_PART: u64 = 4;
-/// The least time for which such a bucket counts against its customer's extra room, since a lease may keep
-/// the bucket in the store.
+/// The least time for which a bucket beyond the cap counts against its customer's extra room. A lease may
+/// keep the bucket in the store that long.
 const ROOM_LASTS_MIN: Micros = Micros::seconds(3_600);
 /// The sentinel for `None` in an atomic time.
 const UNKNOWN: i64 = i64::MIN;
@@ -109,7 +110,7 @@ pub(crate) enum CreationRefusal {
     TooFast(Micros),
 }
 
-/// The state of the limit, shared by all worker threads.
+/// The caps on new buckets and their current use, shared by all worker threads.
 #[derive(Debug)]
 pub struct NewBucketLimit {
     stored_max: AtomicU64,
@@ -121,7 +122,9 @@ pub struct NewBucketLimit {
     room_at: AtomicI64,
     /// How many new buckets the region's callers have asked for so far.
     brought: AtomicU64,
+    /// The customers' extra room beyond the cap on the store's keys.
     beyond_cap: KeyRoom,
+    /// The customers' extra room beyond the rate of new buckets.
     beyond_rate: KeyRoom,
     warned_at: AtomicI64,
 }
@@ -171,7 +174,7 @@ impl NewBucketLimit {
         self.room_at.store(wait.map_or(UNKNOWN, |wait| (clock::now() + wait).0), Ordering::Relaxed);
     }
 
-    /// See [`Self::set_room_in`].
+    /// The time until a full store has room for new buckets, if known. See [`Self::set_room_in`].
     #[must_use]
     pub fn room_in(&self) -> Option<Micros> {
         match self.room_at.load(Ordering::Relaxed) {
@@ -241,8 +244,9 @@ impl NewBucketLimit {
         }
     }
 
-    /// Admits a customer's further key despite a `refusal`, from the extra room beyond that cap. Its bucket
-    /// `lasts` this long, and `daemons` is the number of daemons that share the store. See [`KeyRoom::take`].
+    /// Admits a customer's bucket with further keys despite a `refusal`, from the extra room beyond the cap
+    /// that refused it. The bucket `lasts` this long, and `daemons` is the number of daemons that share the
+    /// store. See [`KeyRoom::take`].
     pub(crate) fn take_room(
         &self,
         refusal: CreationRefusal,
@@ -302,6 +306,7 @@ struct CreationBudget {
     at: Micros,
     callers: HashMap<Caller, CallerBudget>,
     swept: Micros,
+    /// The number of new buckets that callers have asked for since the last `take_wanted`.
     wanted: usize,
 }
 
@@ -369,7 +374,8 @@ fn refilled(level: i64, rate: i64, time: Micros, cap: i64) -> i64 {
     level.saturating_add(rate.saturating_mul(time.or_zero().0)).min(cap)
 }
 
-/// A set-associative cache of about the last million buckets. An evicted bucket only costs another voucher.
+/// A set-associative cache of about the last million buckets that this daemon has seen. An evicted bucket
+/// counts as new again, which only costs another voucher.
 #[derive(Debug)]
 pub(crate) struct RecentBuckets {
     chunks: Vec<OnceLock<Box<[AtomicU64]>>>,

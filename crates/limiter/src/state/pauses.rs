@@ -1,7 +1,10 @@
-//! The pauses that a daemon enforces: those of the cluster, and its own until the cluster has them.
+//! The pauses that a daemon enforces. A *pause* makes a bucket deny everything for a time, at a caller's
+//! request. A daemon enforces its own callers' pauses at once, before the cluster has them.
 //!
-//! A pause travels from a replica to its member, into the log, and from there to every daemon. Each step is
-//! repeated until the daemon reads its own pause back.
+//! The *member* is the region's Raft node, and *replicas* are the region's other daemons.
+//!
+//! A pause travels from a replica to its member, into the Raft log, and from there to every daemon. Each step
+//! is repeated until the daemon finds its own pause among the cluster's.
 
 use crate::lock;
 use crate::policy::active::ActivePolicies;
@@ -13,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The least time between two batches of pauses, so that an attack cannot fill the log.
+/// The least time between two batches of pauses that a daemon sends, so that a flood of pauses cannot fill
+/// the Raft log.
 const BATCH_GAP: Micros = Micros::millis(200);
 /// A pause that the daemon has not read back from the cluster is sent again after this time.
 const REPEAT_AFTER: Micros = Micros::seconds(1);
@@ -27,7 +31,9 @@ pub struct KnownPauses {
 
 #[derive(Debug, Default)]
 struct PausesState {
+    /// The pauses that the cluster has.
     shared: Pauses,
+    /// The pauses that were requested through this daemon, and that the cluster does not have yet.
     own: Pauses,
     /// When each pause in `own` was last sent. A prolonged pause counts as unsent.
     sent: BTreeMap<BucketId, Micros>,
@@ -68,7 +74,8 @@ impl KnownPauses {
         self.has_any.store(!state.shared.is_empty() || !state.own.is_empty(), Relaxed);
     }
 
-    /// When [`Self::take_due`] may next have something, on the daemon's clock.
+    /// The earliest time at which [`Self::take_due`] may return pauses, on the daemon's clock. `None` if
+    /// there are none to send.
     pub fn next_batch(&self) -> Option<Micros> {
         let state = self.has_any.load(Relaxed).then(|| lock(&self.state))?;
         (!state.own.is_empty()).then_some(state.next_batch)
@@ -103,7 +110,7 @@ impl KnownPauses {
         due
     }
 
-    /// Grows whenever a pause is added, prolonged or ended early.
+    /// A counter that grows whenever a pause is added, prolonged or ended early.
     pub fn revision(&self) -> u64 {
         lock(&self.state).revision
     }

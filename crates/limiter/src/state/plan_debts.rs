@@ -1,6 +1,10 @@
-//! The debts of quotas with `then`, which their credit may have to take over, in bounded memory.
+//! Records, in bounded memory, the debts that unconditional charges have left on quotas with `then`. Their
+//! prepaid credit may have to pay those debts.
 //!
-//! A member keeps these types on its disk, so they are a stored format.
+//! A *plan* is the quotas whose `then` names one prepaid credit, which pays once they are used up. The
+//! *store* is the region's Redis, or its in-memory substitute.
+//!
+//! The region's Raft node saves these types on its disk, so they are a stored format.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -19,13 +23,14 @@ const DEBTS_MAX: usize = 100_000;
 /// A lease that can pay a debt has normally come after this time.
 const LEASED_WITHIN: Micros = Micros::seconds(1);
 
-/// A quota or credit that pays for a cost, in the state in which the request found it.
+/// One quota or credit of a plan, as it was when the request was charged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtPayer {
     /// The matched charge, with a cost of zero and the bucket's id without a window.
     pub matched: MatchedCharge,
+    /// The bucket, window and size that the quota or credit had.
     pub found: PaidFor,
-    /// What resets and corrections had added to the window.
+    /// The tokens that operators' resets and corrections had added to the window.
     pub corrected: Tokens,
     pub scale: Scale,
     /// The encoded label of the payer's usage count.
@@ -37,7 +42,8 @@ pub struct DebtPayer {
 pub struct ChargedPlan {
     /// The quotas, and then their credit.
     pub payers: Vec<DebtPayer>,
-    /// The cluster time until which a receipt that is no open estimate may refund the charge.
+    /// The cluster time until which a settlement may still refund the charge. Zero for an open estimate, or
+    /// if the request has no receipt to settle.
     pub refundable_until: Micros,
 }
 
@@ -60,7 +66,7 @@ impl ChargedPlan {
         self.payers.last().map(|credit| CustomerId::in_bucket(credit.matched.bucket))
     }
 
-    /// The cluster time at which the first of its windows ends.
+    /// The cluster time at which the first of the quotas' windows ends.
     pub fn end(&self) -> Micros {
         self.quotas().iter().map(|quota| quota.found.window.end).min().unwrap_or(Micros::MAX)
     }
@@ -78,10 +84,12 @@ impl ChargedPlan {
     }
 }
 
+/// The debt that unconditional charges may have left on one plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PlanDebt {
     pub plan: ChargedPlan,
-    /// The sum of this daemon's charges that may have left a debt, and the largest debt after any of them.
+    /// The sum of this daemon's charges that may have left a debt. `peak` is the largest debt after any of
+    /// them.
     pub charged: Tokens,
     pub peak: Tokens,
     /// Whether some of the charges were admitted while the store was down.
@@ -94,12 +102,13 @@ pub struct PlanDebt {
 }
 
 impl PlanDebt {
-    /// The debt of a charge that the store has answered, showing a debt of `peak`.
+    /// The debt left by a charge whose answer from the store showed the quota `peak` tokens below zero.
     pub fn seen(plan: ChargedPlan, charged: Tokens, peak: Tokens) -> Self {
         Self { plan, charged, peak, is_deferred: false, charged_at: clock::now(), due: Micros::ZERO }
     }
 
-    /// The possible debt of a charge that the store has taken from the backlog. Its peak is unknown.
+    /// The possible debt of a charge that was admitted during an outage and sent to the store later. Its peak
+    /// is unknown.
     pub fn deferred(plan: ChargedPlan, charged: Tokens) -> Self {
         Self { is_deferred: true, ..Self::seen(plan, charged, Tokens::MAX) }
     }
@@ -115,6 +124,7 @@ impl PlanDebt {
     }
 }
 
+/// The plans' debts that wait to be examined.
 #[derive(Debug, Default)]
 pub struct PlanDebts {
     state: Mutex<PlanDebtsState>,
@@ -145,7 +155,8 @@ impl PlanDebts {
         state.ends.first().map(|(end, _)| *end).into_iter().chain(state.first_end_in_pass).min()
     }
 
-    /// Adds a `debt` to the plan's earlier one. It is due once a lease has had the time to pay it.
+    /// Records a `debt`, merged with any earlier debt of the same plan. It is examined after `LEASED_WITHIN`,
+    /// so that a lease can pay it first.
     pub fn add(&self, mut debt: PlanDebt) {
         let id = debt.plan.id();
         let PlanDebtsState { waiting: debts, ends, .. } = &mut *lock(&self.state);

@@ -1,4 +1,8 @@
 //! What the limiter knows of the pool: the tokens in reach, other regions' debts, and how long a lease takes.
+//!
+//! The *reach* is the tokens that the region could get from the pool and from other regions. The *member* is
+//! the region's Raft node, and *replicas* are the region's other daemons. The *lease loop* is the background
+//! task that leases tokens from the pool.
 
 use super::debts::RemoteDebts;
 use super::demand::{BucketDemand, PoolCopy};
@@ -20,14 +24,16 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 const INITIAL_LEASE_LATENCY: Micros = Micros::millis(250);
 /// The most by which one slow lease raises the estimate of the quickest lease time.
 const QUICKEST_LEASE_STEP: Micros = Micros::millis(25);
-/// Most elections are over this long after the region has noticed the silence.
+/// Most Raft elections are over this long after the region has noticed that the pool does not answer.
 const ELECTION_USUAL: Micros = Micros::seconds(2);
 
+/// A function that calls its argument with the member's copy of the pool, unless that is busy.
 type WithPool = dyn Fn(&mut PoolReader<'_>) + Send + Sync;
 
 enum PoolSource {
-    /// Reads the local pool, unless an entry is being applied.
+    /// A member reads its own copy of the pool, except while a Raft entry is being applied to it.
     Local(Box<WithPool>),
+    /// A replica asks its member, and caches the answers.
     Member(Arc<RemotePool>),
     /// The daemon is in no cluster.
     Absent,
@@ -41,7 +47,8 @@ pub struct PoolView {
     lease_latency: AtomicI64,
     /// The least time that a lease is expected to take, in microseconds. Zero until a lease has arrived.
     quickest_lease: AtomicI64,
-    /// On a member: the pool's usage, and the region with the dataset of its store.
+    /// On a member: a copy of the pool's usage table, with the ids of this region and of its store's current
+    /// data.
     usage: ArcSwap<(pool::Usage, Option<(pool::RegionId, u64)>)>,
 }
 
@@ -79,7 +86,8 @@ impl PoolView {
         self.remote().is_some()
     }
 
-    /// Whether the daemon has a copy of the pool, which it can read except while an entry is being applied.
+    /// Whether the daemon has its own copy of the pool. It can read that except while a Raft entry is being
+    /// applied.
     pub(crate) fn is_local(&self) -> bool {
         matches!(self.source, PoolSource::Local(_))
     }
@@ -101,8 +109,8 @@ impl PoolView {
         self.read(|pool, _, _| pool.version())
     }
 
-    /// On a member: the pool's count of a policy's [moves](quorate_quota::policy::Policy::moves). `None`
-    /// while the pool is busy.
+    /// On a member: how often the pool has seen a policy's capacity [move between reserve and
+    /// pool](quorate_quota::policy::Policy::moves). `None` while the pool is busy.
     pub fn moves(&self, policy: u32) -> Option<u32> {
         self.read(|pool, _, _| pool.moves(policy))?
     }
@@ -122,13 +130,14 @@ impl PoolView {
         }
     }
 
-    /// On a member: when a sliding limit's slots free. `None` for other limits, and while the pool is busy.
+    /// On a member: the forecast of when a sliding limit's occupied slots become free. `None` for other
+    /// limits, and while the pool is busy.
     pub fn prospect(&self, policy: u32, bucket: BucketId) -> Option<SlotProspect> {
         self.read(|pool, raft_time, me| pool.slot_prospect(policy, bucket, raft_time, me))?
     }
 
-    /// On a member: up to `most` buckets whose running short windows an operator has corrected, each with its
-    /// policy.
+    /// On a member: up to `most` buckets of short-window quotas whose current window an operator has
+    /// corrected. Each comes with its policy's id.
     pub fn corrected_short_windows(&self, most: usize) -> Vec<(u32, BucketId)> {
         self.read(|pool, now, _| pool.corrected_short_windows(now).take(most).collect()).unwrap_or_default()
     }
@@ -149,8 +158,9 @@ impl PoolView {
         self.faults.cut_off_for() > wait.max(ELECTION_USUAL)
     }
 
-    /// The region's standing allotment of the bucket `name` in a window, if the bucket's pool has this
-    /// `capacity`. Zero on a replica, whose member installs the allotment.
+    /// The lease that the region gets without asking in each window of a short quota. `name` is the bucket's
+    /// id without its window, and `capacity` is that of its pool. Zero on a replica, whose member puts that
+    /// lease into the store.
     pub(crate) fn standing(
         &self,
         (policy, name): (u32, BucketId),
@@ -169,8 +179,8 @@ impl PoolView {
         answer
     }
 
-    /// The newest [level](Reach::level), unless it must be guessed. It renews the copy in the bucket's
-    /// `demand` entry.
+    /// Reads the pool's current [level](Reach::level), and caches it in the bucket's `demand` record. `None`
+    /// if the level cannot be read, and must be guessed.
     pub(crate) fn read_level(
         &self,
         policy: &ActivePolicy,
@@ -209,8 +219,8 @@ impl PoolView {
         Some(pool.usage(&bucket)?.used)
     }
 
-    /// Like `used_elsewhere`, but also with the parts of the usage that are repaid, held by open estimates,
-    /// and settled.
+    /// Like `used_elsewhere`, with a breakdown: how much of the usage was moved between quota and credit, how
+    /// much is unsettled estimates, and how much is settled.
     pub fn usage_elsewhere(&self, bucket: BucketId) -> Option<UsageElsewhere> {
         let Some(pool) = self.remote() else {
             let (usage, dataset) = &**self.usage.load();
@@ -224,12 +234,14 @@ impl PoolView {
         pool.usage(&bucket)
     }
 
-    /// Whether the bucket has a row of usage that is final. A replica never knows.
+    /// Whether the bucket's usage row is final, so that its billed amount no longer changes. Always false on
+    /// a replica.
     pub(crate) fn is_final(&self, bucket: BucketId) -> bool {
         self.usage.load().0.row(bucket).is_some_and(|row| row.is_final)
     }
 
-    /// Keeps a copy of the pool's `usage`. The region's store has this `dataset`.
+    /// Keeps a copy of the pool's `usage` table. `dataset` identifies the region and its store's current
+    /// data.
     pub fn set_usage(&self, usage: &pool::Usage, dataset: Option<(pool::RegionId, u64)>) {
         let (known, of) = &**self.usage.load();
         if (known.revision(), *of) != (usage.revision(), dataset) {

@@ -1,4 +1,7 @@
 //! Tracks how long a store is still recovering from an outage, and what this daemon has admitted meanwhile.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *backlog* holds the costs that were
+//! admitted while the store was down.
 
 use super::deferred_cost::LimitRefill;
 use crate::lock;
@@ -11,14 +14,15 @@ use quorate_store::maps::BucketMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
-/// How long recovery lasts from the start of a new dataset. This covers the end of the lost leases and the
-/// refill of usual limits.
+/// How long recovery lasts after the store has lost its data. In that time the lost leases end, and usual
+/// limits refill.
 const AFTER_LOSS: Micros = Micros::seconds(60);
-/// Within this time of a data loss, a region has told the pool of its new dataset and can lease again.
+/// Within this time after a data loss, a region has told the pool of the loss and can lease again.
 const REPORTED_WITHIN: Micros = Micros::seconds(5);
-/// How long recovery lasts after the backlog was last sent. This covers the leases that pay for it.
+/// How long recovery lasts after the backlog was last sent. In that time the leases arrive that pay for the
+/// backlog's costs.
 const AFTER_BACKLOG: Micros = Micros::seconds(5);
-/// The most buckets in each of two generations.
+/// The most buckets in each of the two maps (`young` and `old`) of recently admitted tokens.
 const GENERATION_MAX: usize = 50_000;
 
 /// Tracks the recovery after an outage or data loss of the store. Times are on the daemon's clock.
@@ -55,6 +59,7 @@ impl RecentSpending {
 }
 
 impl AfterOutage {
+    /// Notes that the backlog is being sent, which extends the recovery by `AFTER_BACKLOG`.
     pub fn note_backlog(&self, store: &impl Store) {
         self.backlog_until.store((clock::now() + AFTER_BACKLOG).0, Relaxed);
         self.read_last_loss(store);
@@ -70,10 +75,12 @@ impl AfterOutage {
         self.follows_loss() || clock::now().0 < self.backlog_until.load(Relaxed)
     }
 
+    /// Whether the store has lost its data within the last `AFTER_LOSS`.
     pub fn follows_loss(&self) -> bool {
         clock::now().0 < self.loss_until.load(Relaxed)
     }
 
+    /// Whether the store has lost its data so recently that the pool may not know yet.
     pub fn has_just_lost(&self) -> bool {
         self.follows_loss()
             && clock::now() < Micros(self.loss_until.load(Relaxed)) - AFTER_LOSS + REPORTED_WITHIN
@@ -83,8 +90,8 @@ impl AfterOutage {
         lock(&self.spent).add(bucket, LimitRefill::of(policy, clock::now()), cost);
     }
 
-    /// Reserves the cost in this daemon's own count, if the store has recently lost its data and the cost
-    /// fits the limit by that count.
+    /// After a recent data loss, reserves the `cost` in this daemon's in-memory count of admitted tokens.
+    /// `None` if there was no such loss, or if the cost would take that count over the limit.
     pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<SetAside<'_>> {
         let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()
@@ -97,8 +104,8 @@ impl AfterOutage {
     }
 }
 
-/// A cost that is reserved in this daemon's own count until the guard is dropped. It keeps concurrent
-/// requests from counting on the same tokens.
+/// A cost that is reserved in this daemon's count of admitted tokens until this guard is dropped. It keeps
+/// concurrent requests from counting on the same tokens.
 pub struct SetAside<'a> {
     spent: &'a Mutex<RecentSpending>,
     bucket: BucketId,

@@ -1,4 +1,9 @@
-//! A replica's cache of pool levels. It has no copy of the pool, so it asks its member.
+//! A replica's cache of the pool's levels. A replica has no copy of the pool, so it sends its member an
+//! *inquiry* for each bucket, as part of its next periodic *report*.
+//!
+//! The *member* is the region's Raft node, and *replicas* are the region's other daemons. The *reach* is the
+//! tokens that the region could get from the pool and from other regions. *Usage* is the count of tokens for
+//! billing, which the store keeps beside the bucket and reports to the Raft log.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -11,19 +16,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The most cached levels.
+/// The most buckets whose pool level is cached.
 const LEVELS_MAX: usize = 28_000;
-/// The most inquiries in one report to the member.
+/// The most buckets that one report asks the member about.
 const INQUIRIES_MAX: usize = 512;
-/// The most inquiries in a report that no request waits for. This bounds what many quiet buckets cost the
-/// member.
+/// The most buckets that a report asks about only to refresh the cache, with no request waiting. This bounds
+/// the member's work for many quiet buckets.
 const BACKGROUND_MAX: usize = 32;
-/// A level that is in use is asked for this often.
+/// The cached level of a bucket in use is refreshed this often.
 const REFRESH_AFTER: Micros = Micros::millis(500);
 /// A cached level expires after this time, unless the member is away. Presuming a full pool is then the
 /// better guess.
 const EXPIRE_AFTER: Micros = Micros::seconds(10);
-/// The longest that a request waits for a level.
+/// The longest that a request waits for the member to send a pool's level.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// A bucket's usage in the Raft log, without the count in this region's store.
@@ -32,19 +37,21 @@ pub struct UsageElsewhere {
     pub used: i64,
     /// The part of `used` that the pool has moved between a quota and its credit. It is negative for credit.
     pub repaid: i64,
-    /// The part of the usage that is open estimates, in all regions.
+    /// The part of the usage in all regions that is open estimates: charged, but not yet settled.
     pub held: i64,
-    /// The usage of all regions that is no open estimate. Unlike `used`, it includes what this region's store
+    /// The usage in all regions, without open estimates. Unlike `used`, it includes what this region's store
     /// has reported.
     pub settled: i64,
 }
 
+/// A replica's cache of what its member has said about the pool, and its queue of inquiries.
 #[derive(Debug, Default)]
 pub struct RemotePool {
     state: Mutex<RemotePoolState>,
     answered: Notify,
     member_is_away: AtomicBool,
-    /// Notified for the first inquiry of a report, and whenever a request begins to wait for one.
+    /// Notified when the first inquiry is queued for the next report, and whenever a request begins to wait
+    /// for an answer.
     pub inquired: Notify,
 }
 
@@ -67,7 +74,7 @@ struct CachedReading {
     level: Option<(Tokens, Micros)>,
     /// The reach that came with the level.
     reach: Option<Reach>,
-    /// When the reach last changed, by the time of its arrival.
+    /// When an answer last arrived whose reach differed from the one before.
     changed_at: Micros,
     /// Whether the member's last lease request was granted nothing, whatever other regions seem to hold.
     was_granted_nothing: bool,
@@ -166,8 +173,8 @@ impl RemotePool {
         })
     }
 
-    /// Whether the cached readings of these buckets may be of different moments: one has changed since
-    /// another last arrived.
+    /// Whether the cached readings of these buckets may be inconsistent with each other. That is so if one
+    /// has changed after the oldest of them arrived.
     pub(crate) fn are_out_of_step(&self, buckets: impl Iterator<Item = BucketId> + Clone) -> bool {
         let state = lock(&self.state);
         let cached = buckets.filter_map(|bucket| state.levels.get(&bucket));
@@ -199,7 +206,8 @@ impl RemotePool {
         all.for_each(|(bucket, usage)| state.entry(bucket).usage = Some(usage));
     }
 
-    /// Whether it is worth waiting for a lease. A member that is back within `wait` causes no denial.
+    /// Whether a request may get a lease by waiting: the member is up, or has been away for no longer than
+    /// `wait`.
     pub(crate) fn may_lease(&self, wait: Micros) -> bool {
         !self.member_is_away() || lock(&self.state).absence <= wait
     }
@@ -226,8 +234,8 @@ impl RemotePool {
         std::mem::take(&mut state.inquiries)
     }
 
-    /// Stores the member's answers, and wakes the requests that wait. Each is a bucket with its level, its
-    /// reach, and whether the lease loop has asked in vain.
+    /// Stores the member's answers, and wakes the requests that wait. Each answer is a bucket, its pool's
+    /// level, its reach, and whether its last lease request was granted nothing.
     pub fn set_levels(&self, levels: impl Iterator<Item = (BucketId, Tokens, Option<Reach>, bool)>) {
         let (mut state, now) = (lock(&self.state), clock::now());
         state.heard_at = Some(now);

@@ -1,4 +1,8 @@
 //! What a member's tasks know about its region's replicas.
+//!
+//! The *member* is the region's Raft node, and *replicas* are the region's other daemons. The *store* is the
+//! region's Redis, or its in-memory substitute. The *lease loop* is the background task that leases tokens
+//! from the pool.
 
 use crate::lock;
 use quorate_quota::amount::Micros;
@@ -12,27 +16,27 @@ pub const ROUTINE_GAP_MIN: Micros = Micros::millis(50);
 /// 1,000 such reports a second at most.
 const GAP_PER_REPLICA: Micros = Micros::millis(1);
 
-/// What a member knows of its replicas. It is written by the task that hosts them, and read by the lease
-/// loop.
+/// What a member knows of its replicas. It is written by the member's task that serves the replicas, and read
+/// by the lease loop.
 #[derive(Debug, Default)]
 pub struct ReplicaState {
     expected: AtomicBool,
     alive: AtomicUsize,
     enforced: Mutex<Option<Enforced>>,
-    /// The policy version that a session found published in the store when it began.
+    /// The policy version that was already published in the store when the member began this session with it.
     found: Mutex<Option<(Session, u64)>>,
 }
 
-/// The oldest policies that the store lets a replica use.
+/// The oldest policy version that the store lets a replica use.
 #[derive(Clone, Copy, Debug)]
 pub struct Enforced {
-    /// The store session that set the gate, which makes the store refuse older policies.
+    /// The member's session with the store in which it set this minimum.
     pub session: Session,
     pub version: u64,
 }
 
 impl ReplicaState {
-    /// Whether replicas may be spending, even if the member does not hear them.
+    /// Whether replicas may be charging the region's buckets, even if the member hears nothing from them.
     pub fn are_expected(&self) -> bool {
         self.expected.load(Ordering::SeqCst)
     }

@@ -1,4 +1,5 @@
-//! The quotas from descriptors' limit overrides that have yet to be proposed to the pool.
+//! A queue of *resizes* to propose to the pool. A resize is a new quota for one bucket, which an Envoy
+//! descriptor has brought as its limit override.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -8,7 +9,7 @@ use quorate_quota::bucket::BucketId;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// The most quotas on their way to the pool.
+/// The most resizes that are queued, and the most that are remembered as recently proposed.
 const RESIZES_MAX: usize = 4_096;
 /// The same quota is not proposed again within this time.
 const REPEAT_AFTER: Micros = Micros::seconds(1);

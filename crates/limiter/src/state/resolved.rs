@@ -1,7 +1,8 @@
-//! Remembers how policies apply to recent buckets, so that a customer's limit and window are worked out once.
+//! A cache of each recent bucket's limit and current window, so that they are not worked out for every
+//! request.
 //!
-//! An entry depends only on the policies and customers in force, and on the window. It holds for one
-//! [`Revision`] of those, so nothing needs to invalidate it.
+//! A cache entry depends only on the policies and customers in force, and on the window. It is tied to one
+//! [`Revision`] of the policies and customers, so nothing needs to invalidate it.
 
 use crate::policy::active::{ActivePolicy, Revision};
 use bytes::Bytes;
@@ -24,27 +25,30 @@ const ENTRY_BYTES: usize = 2 * size_of::<(ResolvedKey, Arc<Resolved>)>()
     + size_of::<Resolved>()
     + LABEL_BYTES_MAX
     + 2 * HEADER_BYTES;
+/// The memory of a copy of a policy that has one bucket's own limit.
 const OWN_POLICY_BYTES: usize = 1_024;
 
 /// A policy's id, and the bucket that was matched.
 type ResolvedKey = (u32, BucketId);
 
-/// A policy as it applies to one bucket.
+/// A policy as it applies to one bucket: the bucket's own limit, and its current window.
 #[derive(Debug)]
 pub struct Resolved {
     /// The bucket's id without a window.
     pub name: BucketId,
-    /// The policy with the bucket's own limit or layout, if that differs.
+    /// A copy of the policy with the bucket's own limit, or with its own division among the regions. `None`
+    /// if the policy applies as it is.
     pub own: Option<Arc<ActivePolicy>>,
     /// The window of a quota or meter, and its bucket.
     pub window: Option<(Window, BucketId)>,
     pub is_suspended: bool,
-    /// See [`Self::label`].
+    /// The cached label of the bucket's usage count. See [`Self::label`].
     label: OnceLock<Bytes>,
     used_up: Mutex<Option<UsedUp>>,
 }
 
-/// The store's last answer for a quota with `then` that was used up. It is only a hint for later requests.
+/// The store's last answer for a used-up quota whose `then` names prepaid credit. Later requests take it as a
+/// hint to charge the credit at once.
 #[derive(Clone, Copy, Debug)]
 pub struct UsedUp {
     pub level: Tokens,
@@ -73,7 +77,8 @@ impl Resolved {
         *self.used_up.lock().unwrap_or_else(PoisonError::into_inner) = used_up;
     }
 
-    /// The label of the window's usage.
+    /// The encoded label (policy, window and descriptor values) of the bucket's usage count. `encode` is
+    /// called only if none is cached.
     pub fn label(&self, encode: impl FnOnce() -> Bytes) -> Bytes {
         self.label.get().cloned().unwrap_or_else(|| match encode() {
             long if long.len() > LABEL_BYTES_MAX => long,
@@ -91,8 +96,8 @@ struct ResolvedShard {
     revision: u64,
     bytes: usize,
     entries: HashMap<ResolvedKey, Arc<Resolved>, ProcessKeyed>,
-    /// The latest [`Resolved::own`] for each policy and size. Customers on one plan share it, which keeps it
-    /// in the processor's cache.
+    /// The latest [`Resolved::own`] for each policy and limit size. Customers on the same plan share that
+    /// copy, which keeps it in the processor's cache.
     own: HashMap<(u32, Tokens, Tokens), Arc<ActivePolicy>, ProcessKeyed>,
 }
 
@@ -151,7 +156,8 @@ impl ResolvedShard {
         (entry, former)
     }
 
-    /// Replaces `own` with an earlier copy that is like it. Returns whether there is one.
+    /// Replaces the policy copy `own` with an equal one that the shard has already. Returns whether there was
+    /// one.
     fn share(&mut self, own: &mut Arc<ActivePolicy>) -> bool {
         let size = (own.id, own.pool_capacity, own.share.burst);
         let Some(earlier) = self.own.get(&size).filter(|earlier| earlier.is_like(own)) else {

@@ -1,8 +1,10 @@
-//! Shares the extra room beyond a cap among customers, so that no one customer uses it up. The room is for
-//! buckets with *further keys*: keys beside the one that names the customer.
+//! Customers may exceed a cap on the number of buckets by some extra *room*. This file divides that room
+//! among them, so that no one customer uses it up. The room is for buckets with *further keys*: descriptor
+//! keys beside the one that names the customer.
 //!
-//! A customer may take more while it has less than a quarter of what is free, as the ports of a switch share
-//! its buffer (Choudhury and Hahne, 1998). So it gets a fifth at most, and each newcomer finds some.
+//! A customer may take more while it holds less than a quarter of the free room, as the ports of a switch
+//! share its buffer (Choudhury and Hahne, 1998). So one customer gets a fifth at most, and each newcomer
+//! finds some room.
 
 use crate::lock;
 use quorate_quota::amount::Micros;
@@ -10,29 +12,32 @@ use quorate_quota::customers::CustomerId;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// The places that each customer may take under each policy, however few are free.
+/// Each customer may have this many extra buckets under each policy, however little room is free.
 const ALLOWED_MIN: usize = 16;
 /// The most pairs of customer and policy that are counted separately. Further ones share one count.
 const TALLIES_MAX: usize = 65_536;
+/// The key under which all pairs of customer and policy beyond `TALLIES_MAX` are counted.
 const SHARED: RoomUser = (CustomerId(0), u32::MAX);
 const SWEEP_INTERVAL: Micros = Micros::seconds(1);
 
-/// A customer, and a policy's id. The buckets of one policy last about equally long.
+/// Whom extra buckets are counted against: a customer, and a policy's id. Policies are counted apart because
+/// the buckets of one policy last about equally long.
 pub type RoomUser = (CustomerId, u32);
 
+/// The extra room beyond a cap on buckets, and how much of it each customer has taken.
 #[derive(Debug, Default)]
 pub struct KeyRoom(Mutex<RoomCounts>);
 
 #[derive(Debug, Default)]
 struct RoomCounts {
-    /// For each customer and policy: the places taken, and until when they count.
+    /// For each customer and policy: the number of extra buckets, and until when they count.
     by_user: BTreeMap<RoomUser, (usize, Micros)>,
     total: usize,
     swept: Micros,
 }
 
 impl KeyRoom {
-    /// Takes one place in a room of this `size`, for something that `lasts` this long.
+    /// Takes room for one bucket that `lasts` this long. The whole room holds `size` buckets.
     ///
     /// # Errors
     /// The customer has used its part of the room. The value is the time until it gets more.

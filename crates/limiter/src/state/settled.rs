@@ -1,5 +1,8 @@
 //! The receipts that this daemon has settled recently, so that a repeat is recognized even after the store
 //! has lost its data.
+//!
+//! A *settlement* replaces a request's estimated cost with its actual cost. A *receipt* is the store's record
+//! of a request id, by which it recognizes a retry or a settlement.
 
 use crate::lock;
 use quorate_clock as clock;
@@ -12,9 +15,9 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
-/// The most receipts in each of two generations. Together they take about 8 MiB.
+/// The most settled receipts in each of the two maps (`young` and `old`). Together they take about 8 MiB.
 const GENERATION_MAX: usize = 50_000;
-/// Two estimates of the time of one loss differ by less than this.
+/// Two readings of when the store lost its data count as the same loss if they differ by less than this.
 const CLOCK_ERROR: Micros = Micros::millis(250);
 
 #[derive(Default)]
@@ -44,7 +47,8 @@ struct Settled {
 /// The store's last loss of data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct LastDataLoss {
-    /// See [`Store::emptied_at`].
+    /// When the store's buckets start to refill after the loss, which may lie ahead. See
+    /// [`Store::emptied_at`].
     emptied_at: Micros,
     /// The latest time at which the store's new data may have begun.
     pub since: Micros,
@@ -62,7 +66,8 @@ impl SettledReceipts {
         state.last_at = at;
     }
 
-    /// The receipt as the store would have found it for this step, if this daemon has settled it.
+    /// If this daemon has settled the receipt of this `step`: what the store would have answered, had it kept
+    /// the receipt.
     pub fn find(&self, step: &ReceiptStep) -> Option<FoundReceipt> {
         let state = lock(&self.state);
         let &Settled { digest, windows_at, at, .. } =
@@ -98,7 +103,7 @@ impl SettledReceipts {
         state.loss
     }
 
-    /// The settlements that a `loss` may have taken from the store, the newest last.
+    /// The settlements whose receipts the store may have lost in this `loss`, the newest last.
     pub fn lost_in(&self, loss: LastDataLoss, limits: ReceiptLimits) -> Vec<ReceiptStep> {
         let mut all = {
             let state = lock(&self.state);

@@ -1,4 +1,9 @@
-//! The buckets with `yield` or `fair_by` that this daemon has served lately. All of this state is advisory.
+//! The table of the shared buckets that this daemon has served lately, with each tenant's recent use. All of
+//! this state is advisory.
+//!
+//! A *shared bucket* is one that priority classes (`yield`) or tenants (`fair_by`) compete for. The *member*
+//! is the region's Raft node, and *replicas* are the region's other daemons. The *lease loop* is the
+//! background task that leases tokens from the pool.
 
 mod bucket;
 mod overload;
@@ -23,17 +28,18 @@ const SHARDS: usize = 16;
 const SWEEP_EVERY: Micros = Micros::seconds(5);
 /// The most buckets in one report of a replica.
 const REPORTED_MAX: usize = 256;
-/// The most buckets that one turn of the lease loop ranks.
+/// The most buckets whose tenants are ranked by demand in one turn of the lease loop.
 const RANKED_MAX: usize = 1_024;
 
+/// The recently used buckets that have `yield` or `fair_by`.
 #[derive(Debug, Default)]
 pub struct SharedBuckets {
     shards: [Mutex<SharedBucketsShard>; SHARDS],
     room: Arc<SharingRoom>,
-    /// On a replica: the buckets that have counts for the member.
+    /// On a replica: the buckets with counts that have yet to be sent to the member.
     unreported: Mutex<BTreeSet<BucketId>>,
-    /// On a member: the buckets with `fair_by` that have had requests since they were ranked, each with the
-    /// time to rank it again.
+    /// On a member: the `fair_by` buckets that have had requests since their tenants were last ranked by
+    /// demand. Each comes with the time at which to rank them again.
     unranked: Mutex<VecDeque<(Micros, Weak<SharedBucket>)>>,
 }
 
@@ -48,8 +54,8 @@ impl SharedBuckets {
         self.shard(bucket).buckets.get(bucket).filter(|shared| shared.policy == policy).cloned()
     }
 
-    /// The entry of a bucket with this `limit`. If the table is full, a new entry is not kept beyond its
-    /// request.
+    /// The state of a bucket with this `limit`, which is created if needed. If the table is full, new state
+    /// lasts only for the one request.
     pub fn get_or_insert(&self, policy: u32, bucket: BucketId, limit: TokenBucket) -> Arc<SharedBucket> {
         let (mut shard, now) = (self.shard(&bucket), clock::now());
         if let Some(known) =
@@ -74,12 +80,14 @@ impl SharedBuckets {
         self.shards.iter().flat_map(of_shard).filter(|shared| !shared.is_unused(clock::now())).collect()
     }
 
-    /// On a replica: notes that a bucket has counts for the member. Returns whether it is the first.
+    /// On a replica: notes that a bucket has counts to send to the member. Returns true if no other bucket
+    /// had any.
     pub(crate) fn note_unreported(&self, bucket: BucketId) -> bool {
         let mut unreported = lock(&self.unreported);
         unreported.len() < ENTRIES_MAX && unreported.insert(bucket) && unreported.len() == 1
     }
 
+    /// On a member: queues a bucket to have its tenants ranked by demand again.
     pub(crate) fn note_unranked(&self, shared: &Arc<SharedBucket>) {
         let mut unranked = lock(&self.unranked);
         if unranked.len() < ENTRIES_MAX {

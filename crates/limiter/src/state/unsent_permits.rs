@@ -1,5 +1,8 @@
 //! The permits that were acquired, renewed or released while the store failed, in bounded memory.
 //!
+//! A *permit* is one slot of a concurrency limit. The *store* is the region's Redis, or its in-memory
+//! substitute.
+//!
 //! Each permit has one *note*, which says what its holder did last. A note ends when the permit would have
 //! expired.
 
@@ -13,11 +16,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-/// The most notes of unsent permits. A permit without one counts from its next renewal, or stays in the store
-/// until it expires.
+/// The most permits whose changes are queued for the store. Beyond that, a held permit is counted only from
+/// its next renewal, and a released one stays in the store until it expires.
 const NOTES_MAX: usize = 100_000;
-/// A release is sent again after this time, and then after four times as long each time. Another daemon's
-/// note that the permit is held may reach the store after it.
+/// A release is sent to the store again after this time, and then at intervals that grow fourfold. It is
+/// repeated because another daemon's note that the permit is held may arrive after it.
 const REPEAT_AFTER: Micros = Micros::millis(200);
 
 pub type PermitKey = (BucketId, PermitId);
@@ -29,8 +32,10 @@ pub struct UnsentPermit {
     pub cost: Tokens,
     /// Whether the permit is held, and not released.
     pub is_held: bool,
+    /// When the permit would have expired, after which the note is dropped.
     pub until: Micros,
-    /// Set once the store has had this note: when it is due to be sent again, and the pause before that.
+    /// Set once this note has reached the store: when to send it again, and the interval that leads to that
+    /// time.
     repeat: Option<(Micros, Micros)>,
 }
 
@@ -73,15 +78,15 @@ impl UnsentPermits {
         }
     }
 
-    /// Up to `count` notes of a bucket that the store has never had.
+    /// Up to `count` of a bucket's notes that have not reached the store yet.
     pub fn of_bucket(&self, bucket: BucketId, count: usize) -> Vec<(PermitKey, UnsentPermit)> {
         let notes = lock(&self.notes);
         let own = notes.range((bucket, PermitId([0; 16]))..=(bucket, PermitId([u8::MAX; 16])));
         own.filter(|(_, note)| note.repeat.is_none()).take(count).map(|(key, note)| (*key, *note)).collect()
     }
 
-    /// Reads up to `count` notes `after` a key, and drops those that have ended. Returns those that are due,
-    /// and the key to go on after unless these were the last.
+    /// Reads the next `count` notes that follow the key `after`, and drops the expired ones. Returns the
+    /// notes that are due to be sent, and the cursor for the next call, which is `None` at the end.
     pub fn page(
         &self,
         after: Option<PermitKey>,

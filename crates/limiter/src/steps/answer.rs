@@ -1,4 +1,7 @@
-//! Gets a verdict on each line from the judge, and combines them into the request's verdict.
+//! Computes the verdict on each limit, and combines them into the request's verdict.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A *view* is
+//! what the region knows of a bucket beyond the store's answer, such as the pool's level.
 
 use super::sources;
 use crate::charge::{ChargeKind, ChargeRule};
@@ -10,7 +13,8 @@ use crate::state::Core;
 use quorate_quota::verdict::{LimitVerdict, Verdict};
 use quorate_store::StoreError;
 
-/// One verdict for each line. An order that is plainly admitted comes without `views`.
+/// One verdict for each line. `views` is empty for an order that the store has admitted at once, and cached
+/// values are then used.
 pub fn limits(core: &Core, order: &Order<'_>, views: &[View]) -> Vec<LimitVerdict> {
     let (excused_lines, mut used) = (judge::excused_lines(order, views), order.used.iter().copied());
     let mut limits = Vec::with_capacity(order.lines.len());
@@ -48,7 +52,8 @@ pub fn verdict(
     }
     let mut verdict = Verdict::new(limits, descriptors, allow_unmatched);
     if is_gateways {
-        // A waived limit denies only its own descriptor.
+        // An exhausted `quota_mode` limit that was waived denies only its own descriptor, and not the
+        // request.
         let mut limits = verdict.limits.iter().zip(&order.lines);
         verdict.allowed = limits.all(|(limit, line)| limit.allowed || line.terms.has(Fallback::Gateway))
             && verdict.descriptors.iter().all(|descriptor| descriptor.allowed || descriptor.limit.is_some());

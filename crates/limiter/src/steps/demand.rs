@@ -1,4 +1,9 @@
-//! Tells the lease loop what a request has asked for, and flags the buckets that run low.
+//! Tells the lease loop what a request has asked for, and *flags* the buckets that run low, so that the loop
+//! leases more for them.
+//!
+//! The *lease loop* is the background task that leases tokens from the pool. An *order* is one request inside
+//! the limiter, with one *line* for each limit that it matches. The *store* is the region's Redis, or its
+//! in-memory substitute. A *permit* is one slot of a concurrency limit.
 
 use crate::charge::{ChargeKind, ChargeRule};
 use crate::line::{Line, StoreAnswer};
@@ -48,8 +53,8 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
             && !core.link().is_pool_stale();
         let overflow =
             if goes_to_pool && !refunded.contains(&line.bucket()) { stored.overflow } else { Tokens::ZERO };
-        // Drop the part of the refund that the pool has no room for now, or it would fill the room that later
-        // requests make.
+        // Drop the part of the refund that the pool has no room for now. If it were kept, it would refill the
+        // pool once later requests have spent tokens.
         let room = overflow.is_positive().then(|| look::room_in_sole_pool(core, line, now)).flatten();
         let overflow = room.map_or(overflow, |room| overflow.min(room));
         match core.demand().get(line.policy.id, &line.bucket()) {
@@ -59,7 +64,8 @@ pub fn report(core: &Core, order: &mut Order<'_>) {
         let Some(demand) = &line.demand else { continue };
         demand.note_overdraft(line.policy.share.overdraft);
         if line.cost() < Tokens::ZERO {
-            // Other regions may need the refund, or deny for a debt that it pays.
+            // Tell the pool of the refund: other regions may need its tokens, or may be denying because of a
+            // debt that it pays.
             demand.add_refund(overflow + paid_debt(line, &stored));
             refunded.push(line.bucket());
             // The lease loop has a thread of its own, and may read the level at once.
@@ -80,8 +86,8 @@ fn count(line: &Line<'_>, demand: &BucketDemand, (level, now): (Tokens, Micros),
         return level < Tokens::ZERO || demand.is_low(level);
     }
     if !line.fits() && (is_hopeless || !line.may_lease()) {
-        // Counting this line would draw tokens away from requests that fit. Still flag a new entry, because
-        // the lease loop removes only the entries that it has seen.
+        // Counting this line as demand would draw tokens away from requests that fit. Still flag a newly
+        // tracked bucket, because the lease loop evicts only the buckets that it has seen.
         let is_new = demand.level().1 == Micros::ZERO;
         demand.set_level(level, now);
         return is_new;
@@ -96,7 +102,7 @@ pub fn track(core: &Core, line: &mut Line<'_>) {
     attach(line, demand);
 }
 
-/// Starts to record the demand of a line that a further attempt has left low.
+/// Starts to record a bucket's demand if a repeated attempt has left it low on tokens.
 pub fn track_if_low(core: &Core, line: &mut Line<'_>) {
     let is_untracked = line.demand.is_none() && line.is_pooled() && line.has_bucket() && !line.is_idle();
     if is_untracked && line.stored().is_some_and(|stored| is_worth_tracking(line, stored)) {
@@ -111,6 +117,7 @@ fn attach(line: &mut Line<'_>, demand: Option<Arc<BucketDemand>>) {
     line.demand = demand;
 }
 
+/// Whether a bucket may need a lease, so that its demand should be recorded from now on.
 fn is_worth_tracking(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     let (policy, lacks, has_lease) =
         (&*line.policy, stored.cap - stored.level, stored.cap > line.shape().cap);
@@ -126,23 +133,23 @@ fn is_worth_tracking(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     // on those tokens.
     let is_missed =
         || lacks > policy.share.burst && line.window().map_or_else(|| policy.is_slow(), Window::is_budget);
-    // The lease has so much spent burst that the pool's refill should go to it.
+    // So much of the leased burst is spent that the pool's refill should go to this lease.
     let is_draining =
         || line.window().is_none() && has_lease && lacks > empty_burst_max(policy.pool_capacity, line.cost());
     let lacks_rate = || lacks_rate(line, stored);
     !line.fits() || is_refund || is_half_spent || is_forecast || is_missed() || is_draining() || lacks_rate()
 }
 
-/// Whether a token bucket of the only serving region must lease the pool's whole rate. A change of the
-/// reserve drops its lease, of which the lease loop hears only from a request.
+/// Whether a token bucket of the only serving region must lease the pool's whole refill rate. A change of the
+/// region's reserve drops the bucket's lease, and the lease loop learns that only from a request.
 fn lacks_rate(line: &Line<'_>, stored: &StoreAnswer) -> bool {
     line.kind == ChargeKind::TokenBucket
         && line.policy.needs_whole_rate(stored.cap - stored.level, stored.rate)
 }
 
-/// The tokens of a quota's debt that a refund has paid, or the slots that it has freed. The lease loop is
-/// told this amount directly, because a lease's install may overwrite the new level, and other regions would
-/// go on denying.
+/// The tokens of a quota's debt that a refund has paid, or the slots of a sliding limit that it has freed.
+/// The lease loop is told this amount directly, and not just the new level. An arriving lease may overwrite
+/// that level, and other regions would then go on denying.
 fn paid_debt(line: &Line<'_>, stored: &StoreAnswer) -> Tokens {
     match line.kind {
         ChargeKind::Slots => -line.cost() - stored.overflow,
@@ -155,8 +162,8 @@ fn paid_debt(line: &Line<'_>, stored: &StoreAnswer) -> Tokens {
     }
 }
 
-/// Reports an acquisition or a renewal of pooled permits: its cost and whether it fitted, and the permits
-/// that are left at a time of the store.
+/// Reports an acquisition or renewal of pooled permits to the lease loop. The pairs are the cost with whether
+/// it fitted, and the permits that are left with the store's time.
 pub fn of_permits(
     core: &Core,
     policy: &ActivePolicy,

@@ -1,4 +1,6 @@
 //! Explains a denied request to its caller, and logs it for support. No decision depends on either.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches.
 
 use crate::charge::{ChargeRule, PayerState};
 use crate::line::Line;
@@ -41,7 +43,8 @@ pub fn explanation(order: &Order<'_>, verdict: &Verdict) -> Option<Box<Explanati
         .map(|(_, explanation)| Box::new(explanation))
 }
 
-/// Counts the request for each customer that it names: under its own limits, and under those that it shares.
+/// Counts a denied request in the denial log, for each customer that it names. It counts under each denying
+/// limit that is the customer's own, or that the customer shares with others.
 #[cold]
 pub fn log(
     (core, active): (&Core, &ActivePolicies),
@@ -89,8 +92,8 @@ fn denying<'o, 'a>(
     all.filter(|(line, limit)| !limit.allowed && !line.is_idle() && line.rule != ChargeRule::Reported)
 }
 
-/// The whole tokens that the request needs of this limit. A request that was stopped before the store has
-/// only read its limits, and only a paused one still knows its cost.
+/// The whole tokens that the request needs of this limit. `None` if the cost was dropped because the request
+/// is denied whatever its limits say. The line of a paused bucket still knows its cost.
 fn cost(line: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     let is_stopped =
         verdict.limits.iter().any(|limit| matches!(limit.reason, Reason::Suspended | Reason::Paused))
@@ -100,8 +103,8 @@ fn cost(line: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     u64::try_from(line.scale().count(tokens)).ok()
 }
 
-/// The remaining tokens of the credit that a quota's `then` names, if both together are too little for the
-/// whole cost.
+/// The remaining tokens of the prepaid credit that a quota's `then` names. `None` unless quota and credit
+/// together are too little for the cost.
 fn credit_behind(quota: &Line<'_>, order: &Order<'_>, verdict: &Verdict) -> Option<u64> {
     let is_behind = |line: &Line<'_>| {
         line.payer_state() == PayerState::TooLittle
@@ -116,8 +119,9 @@ fn customer_of(line: &Line<'_>) -> Option<CustomerId> {
     line.policy.policy.plans.is_some().then(|| CustomerId::in_bucket(line.name))
 }
 
-/// The customers of the request's limits. A `customer_key` of any other policy names one too, since a request
-/// to a provider may match only the provider's limit.
+/// The customers that the request names: those of its matched limits, and the values of any other policy's
+/// `customer_key`. The latter are needed because a customer's request to an upstream provider may match only
+/// the provider's limit.
 fn named<'a>(
     (core, active): (&Core, &'a ActivePolicies),
     request: &Request<'_>,

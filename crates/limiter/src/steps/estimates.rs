@@ -1,5 +1,10 @@
-//! Gives an [open estimate](quorate_quota::estimates) its count in the store, and shortens the retry time of
-//! denials that only open estimates cause.
+//! Records an [open estimate](quorate_quota::estimates) in the store, as a special usage count. Also shortens
+//! the retry time of denials that only open estimates cause.
+//!
+//! An *open estimate* is a charge that counts against its limits, but is not billed until it is settled. A
+//! *line* is the part of a request that concerns one limit. *Usage* is the count of tokens for billing, which
+//! the store keeps beside the bucket and reports to the Raft log. A *receipt* is the store's record of a
+//! request id, by which it recognizes a retry or a settlement.
 
 use crate::charge::{ChargeKind, ChargeRule};
 use crate::judge::View;
@@ -16,15 +21,15 @@ use quorate_quota::verdict::{LimitVerdict, Reason};
 use quorate_store::{ReceiptHome, ReceiptId, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
-/// The lifetime of a settled estimate's count in the store. Once the count is gone, its absence tells the log
-/// that the estimate is settled.
+/// How long the store keeps the count of an estimate that has been settled. Once the count is gone, its
+/// absence tells the Raft log that the estimate is settled.
 const CLOSED_FOR: Micros = Micros::seconds(15);
 /// The retry time of a request that would fit without the open estimates.
 const RETRY_AFTER: Micros = Micros::seconds(5);
 
-/// The id of a usage count for the estimate with this receipt, whose check was at the time `at`. The time is
-/// part of the id, since a caller may use a request id again once its receipt has expired. The count lies on
-/// the shard of the receipt's customer.
+/// The id of a usage count for the estimate with this receipt, whose request came at the time `at`. The time
+/// is part of the id, since a caller may reuse a request id once its receipt has expired. In a Redis Cluster
+/// the count is on the shard of the receipt's customer.
 pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]) -> BucketId {
     let (mut count, mut hasher) = (BucketId::default(), blake3::Hasher::new());
     hasher.update(b"estimate").update(&id.0).update(&at.0.to_le_bytes()).update(purpose);
@@ -32,7 +37,8 @@ pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]
     home.customer().map_or(count, |customer| customer.mark(count))
 }
 
-/// The count of the `step`'s estimate, and what the step adds to it. The estimate covers these `lines`.
+/// The usage count that stands for the `step`'s estimate, and the amount to add to it: 1 to open the
+/// estimate, or -1 to close it. The estimate covers these `lines`.
 pub fn counter<'c, 'a: 'c>(
     step: &OrderStep,
     lines: impl Iterator<Item = &'c Line<'a>>,
@@ -91,8 +97,9 @@ fn charged(line: &Line<'_>) -> Option<Charged> {
 
 /// Shortens the retry time of each quota that would have room without the open estimates.
 ///
-/// The log hears of open estimates a second late. So if the request `is_estimate` itself, and other daemons
-/// may have admitted estimates too, only the usage that the log has as settled counts against it.
+/// The Raft log hears of open estimates about a second late, so other daemons may have some that this one
+/// does not know. Therefore, if the request `is_estimate` itself and other daemons serve too, only the
+/// settled usage in the log counts against it.
 #[cold]
 pub fn shorten_retries(
     core: &Core,

@@ -1,4 +1,8 @@
-//! Turns a request into one charge per matching limit.
+//! Matches a request against the policies, and builds its order.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. An
+//! *override* is a limit that an Envoy descriptor brings with it. *Usage* is the count of tokens for billing,
+//! which the store keeps beside the bucket and reports to the Raft log.
 
 use super::{sharing, sources, usage};
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
@@ -43,8 +47,8 @@ impl Intent {
 }
 
 /// Builds the request's order. Returns `None` while the policies, or the window of a matching quota, are
-/// unknown. Also returns `None` if a matching policy counts money and the store is
-/// [refused](crate::faults::Faults::refuse_store).
+/// unknown. Also returns `None` if a matching policy is billed or prepaid, and the store is [refused because
+/// it may evict keys](crate::faults::Faults::refuse_store).
 pub fn order<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -73,7 +77,8 @@ pub fn order<'a>(
     if !matched.replaced.is_empty() || matched.unreplaced.is_some() {
         follow_customers(active, &matched, &mut charges);
     }
-    // A request that is denied regardless of its limits costs nothing. Past usage counts all the same.
+    // A request that is denied regardless of its limits is charged nothing. A report of past usage is still
+    // charged.
     let paused = active.has_sharing.then(|| sharing::paused(core, &charges));
     let is_denied_anyway = !intent.is_report()
         && (is_denied(active, &matched, &charges)
@@ -154,14 +159,17 @@ fn follow_customers(active: &ActivePolicies, matched: &Matched, charges: &mut [L
     }
 }
 
+/// Whether the request matches an enforced policy that is billed, is prepaid credit, or decides when credit
+/// pays.
 #[cold]
 fn counts_money(active: &ActivePolicies, matched: &Matched) -> bool {
     let mut policies = matched.charges.iter().filter_map(|charge| active.policy(charge.policy()?));
     policies.any(|policy| policy.policy.counts_money() && !policy.policy.shadow)
 }
 
-/// Finds the policy and window of a charge. Returns `None` for a quota while cluster time is unknown, and if
-/// the policy is not one of the `active` ones, which the matcher never finds.
+/// Finds the policy and window of a matched limit, and builds its charge. Returns `None` for a quota while
+/// cluster time is unknown. Also returns `None` if the policy is not among the `active` ones, which cannot
+/// happen for a fresh match.
 pub fn resolve<'a>(
     core: &Core,
     active: &'a ActivePolicies,
@@ -227,7 +235,7 @@ pub fn resolve<'a>(
     })
 }
 
-/// Whether a request that came now would have another window, limit, policy or reserve than this charge.
+/// Whether the charge's window, limit, policy or reserve has changed since the charge was built.
 pub fn is_outdated(core: &Core, charge: &LineCharge<'_>) -> bool {
     let active = core.active();
     let Some(id) = charge.matched.policy().filter(|_| !charge.is_override()) else { return false };
@@ -284,7 +292,8 @@ fn has_paused_limit(charges: &[LineCharge<'_>], paused: &[(BucketId, Paused)]) -
         .any(|charge| !charge.policy.policy.shadow && paused.iter().any(|(name, _)| *name == charge.name))
 }
 
-/// Drops the limits that others replace, and charges usage unconditionally.
+/// Applies the rules of policies that come from a gateway's configuration: drops each limit that another one
+/// `replaces`, and charges reported usage unconditionally.
 fn apply_gateway_rules(request: &Request<'_>, charges: &mut [LineCharge<'_>]) {
     let replaced: Vec<_> =
         charges.iter().filter_map(LineCharge::gateway_rule).flat_map(|rule| &rule.replaces).collect();
@@ -300,9 +309,9 @@ fn apply_gateway_rules(request: &Request<'_>, charges: &mut [LineCharge<'_>]) {
 
 /// Charges a descriptor's own cost even if it does not fit, because Envoy reports usage that way.
 ///
-/// A cost may also be the price of a request that has yet to pass. No window ends a token bucket's debt, so
-/// charging denied requests would keep it in debt under overload. For a token bucket, a cost therefore counts
-/// as usage only if other requests come without one.
+/// But a descriptor's cost may also be the price of a request that has yet to pass. A token bucket's debt
+/// does not end with a window, so charging denied requests would keep it in debt under overload. For a token
+/// bucket, a cost therefore counts as usage only if the gateway also checks that limit without a cost.
 fn charge_usage(request: &Request<'_>, charge: &mut LineCharge<'_>) {
     let Subject::Descriptors(descriptors) = request.subject else { return };
     let Some(descriptor) = descriptors.get(charge.matched.descriptor) else { return };

@@ -1,4 +1,5 @@
-//! Charges usage to the window in which it happened: that of a settlement's check, or that of a late report.
+//! Charges usage to the quota window in which it happened. That may be an earlier window, if a request is
+//! settled late or usage is reported late.
 
 use super::sources;
 use crate::charge::{ChargeKind, LineCharge};
@@ -17,7 +18,8 @@ pub fn window_at(active: &ActivePolicies, charge: &LineCharge<'_>, at: Micros) -
     Some((window, charge.policy.policy.window_bucket(charge.name, window.start)?))
 }
 
-/// Moves a `charge` to a window that has ended before cluster time `now`. Only its usage changes there.
+/// Moves a `charge` to a window that has ended before cluster time `now`. The charge then changes only that
+/// window's usage count, and no bucket.
 pub fn move_to(charge: &mut LineCharge<'_>, (window, bucket): (Window, BucketId), now: Micros) {
     charge.kind = ChargeKind::Unlimited;
     charge.counter = charge.counter.take().map(|running| {
@@ -31,8 +33,9 @@ pub fn move_to(charge: &mut LineCharge<'_>, (window, bucket): (Window, BucketId)
     });
 }
 
-/// Backdates the `charges` of a report about usage that is `age` old. A limit that refills is charged only
-/// what it would still lack. If the past window may be final already, the usage goes to the running one.
+/// Backdates the `charges` of a usage report by `age`. A limit that refills is charged only the part that it
+/// would not have refilled since. If the usage of the past window may be final already, the charge goes to
+/// the current window.
 #[cold]
 pub fn backdate(core: &Core, active: &ActivePolicies, charges: &mut [LineCharge<'_>], age: Micros) {
     let now = core.time().now().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Records a verdict in the metrics, the meter and the counts of denials. No decision depends on them.
+//! Records a verdict in the metrics, in the console's per-bucket counts and in the counts of denials. No
+//! decision depends on them.
 
 use super::sharing;
 use crate::charge::ChargeRule;

@@ -1,4 +1,5 @@
-//! Lets the pool learn the quotas that [overrides](crate::overrides) bring.
+//! Tells the pool of a bucket's new quota, when an Envoy descriptor brings one as a [limit
+//! override](crate::overrides).
 
 use crate::line::Line;
 use crate::state::Core;
@@ -9,7 +10,8 @@ use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Tells the pool of the lines' new quotas, and waits until it has them, as for a lease.
+/// Proposes to the pool the quotas that these lines' overrides bring, and waits until it has them. The
+/// policy's `wait` bounds that wait, as it does for a lease.
 pub async fn await_pool(core: &Core, lines: &[Line<'_>], deadline: Option<Instant>) {
     let lacks = |line: &Line<'_>| {
         let ChargeLimit::Resized { policy, quota } = line.matched.limit else { return None };

@@ -1,9 +1,13 @@
 //! Says whether a request must start again, and until when it may wait then.
 //!
-//! A window may end, or a limit may change, while a request is being decided. The pool follows a change
-//! before the policies in force do. An answer from the old limit and the new pool would fit neither, and
-//! credit might pay for what the new quota has. So a request that has taken nothing waits for the change, and
-//! starts again.
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *member*
+//! is the region's Raft node, and *replicas* are the region's other daemons. The *lease loop* is the
+//! background task that leases tokens from the pool.
+//!
+//! A window may end, or a limit may change, while a request is being decided. A change reaches the pool
+//! before it reaches the limiter's policies. An answer that mixed the old limit with the new pool would be
+//! right for neither, and prepaid credit might pay although the new quota has tokens. So a request that has
+//! been charged nothing waits for the change, and starts again.
 
 use super::matching;
 use crate::charge::ChargeRule;
@@ -28,8 +32,9 @@ pub fn is_due(core: &Core, order: &Order<'_>) -> bool {
     has_taken_nothing(order) && order.lines.iter().any(|line| matching::is_outdated(core, line))
 }
 
-/// Like `is_due`, for an `order` that was made under the policies `made_under`, and is about to be answered.
-/// It waits for a change that the pool has already.
+/// Like `is_due`, for an `order` that is about to be answered. `made_under` are the policies that it was
+/// built from. If the pool already has a change that the limiter lacks, this first waits briefly for that
+/// change.
 pub async fn is_due_after_change(
     (core, made_under): (&Core, &ActivePolicies),
     (order, views): (&Order<'_>, &[View]),
@@ -80,14 +85,14 @@ fn has_taken_nothing(order: &Order<'_>) -> bool {
     }
 }
 
-/// Until when an order may wait that starts again because a limit has changed.
+/// The deadline for lease waits, for an order that starts again because a limit has changed.
 pub fn time_after_change(order: &Order<'_>, has_waited: bool, deadline: Option<Instant>) -> Instant {
     let wait = |line: &Line<'_>| if has_waited { line.policy.local_wait() } else { line.policy.wait() };
     from_now(order.lines.iter().map(wait).max(), deadline)
 }
 
-/// Extends the deadline `until` for a request's first restart. The lease that the request has waited for was
-/// of no use, so in a cluster of one member it may wait its `local_wait` again, within the caller's
+/// Extends the deadline `until` when a request starts again for the first time. The lease that it has waited
+/// for was of no use. So in a cluster of one member it may wait its `local_wait` again, within the caller's
 /// `deadline`.
 pub fn prolonged(order: &Order<'_>, until: Instant, deadline: Option<Instant>) -> Instant {
     until.max(from_now(order.denying().map(|line| line.policy.local_wait()).min(), deadline))

@@ -1,4 +1,8 @@
-//! Refuses buckets that the caller may not create. See [`crate::new_buckets`] for the limit.
+//! Refuses new buckets that the caller may not create. Each new bucket costs the caller one *voucher*, and
+//! vouchers are rate-limited: see [`crate::new_buckets`].
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute.
 
 use super::usage;
 use crate::charge::{ChargeKind, LineCharge};
@@ -26,8 +30,9 @@ struct NewBucket {
     line: usize,
 }
 
-/// Admits buckets that the daemon has seen recently, that the caller has vouchers for, that the store holds,
-/// or that a customer has room for.
+/// Marks the order's lines as refused if their buckets may not be created. A bucket is accepted if the daemon
+/// has seen it recently, the caller has a voucher for it, the store holds it already, or its customer has
+/// extra room.
 ///
 /// # Errors
 /// The store has failed, or is not ready.
@@ -76,8 +81,8 @@ fn refuse(active: &ActivePolicies, order: &mut Order<'_>, refused: &[(BucketId, 
     order.step.take_if(|_| is_denied);
 }
 
-/// Whose bucket the line charges. An override counts as a stranger's, since it has a bucket for each limit
-/// that callers send.
+/// Whose bucket the line charges. The bucket of an Envoy limit override counts as an unregistered tenant's,
+/// since callers can create one for each limit that they send.
 fn tenant(active: &ActivePolicies, line: &Line<'_>) -> Tenant {
     match line.is_override() {
         true => Tenant::Stranger,
@@ -139,7 +144,8 @@ async fn absent<S: Store>(core: &Core, store: &S, new: Vec<NewBucket>) -> Result
 /// The `absent` buckets that stay refused because no customer has extra room for them, each with its retry
 /// time.
 ///
-/// All buckets of a customer's request count as its further keys, also under a policy that names no customer.
+/// If the request names a registered customer, all its new buckets count against that customer's extra room,
+/// even those of a policy without customers.
 fn without_room(
     core: &Core,
     (active, order): (&ActivePolicies, &Order<'_>),

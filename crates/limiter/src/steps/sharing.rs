@@ -1,5 +1,9 @@
-//! `yield`, `fair_by` and pauses: gives each line its sharing state, and each attempt the floor that it must
-//! leave.
+//! Applies `yield`, `fair_by` and pauses to an order. Gives each line its sharing state, and sets its floor
+//! before each store call.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A request's
+//! *floor* is the tokens that it must leave in the bucket for other priority classes and tenants. The *store*
+//! is the region's Redis, or its in-memory substitute.
 
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
 use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
@@ -17,7 +21,7 @@ use quorate_quota::matching::Request;
 use quorate_quota::policy::{Class, Floor, Sharer, Sharing};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
-/// The names of the `charges` whose buckets are paused. Refunds go through.
+/// The paused buckets among these `charges`, by their ids without a window. A refund is never paused.
 pub fn paused(core: &Core, charges: &[LineCharge<'_>]) -> Vec<(BucketId, Paused)> {
     let one = |charge: &LineCharge<'_>| {
         let most = charge.policy.policy.pause_max().filter(|_| charge.cost() >= Tokens::ZERO)?;
@@ -96,7 +100,8 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
     }
 }
 
-/// The `size`, `in_pool` and `whole_size` of the line's [`KeptBack`].
+/// The amounts from which the line's floor is computed: the `size`, `in_pool` and `whole_size` of its
+/// [`KeptBack`].
 fn floor_basis(
     core: &Core,
     line: &Line<'_>,
@@ -162,7 +167,8 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
             let asked = if is_unknown { fair_share.bucket.usual_cost() } else { line.cost().or_zero() };
             count(core, line, RequestCosts { asked, largest: asked, ..RequestCosts::default() });
         }
-        // The answer says what remains for the tenant's next request, whose floor this one has raised.
+        // The verdict's `remaining` is for the tenant's next request, so use the higher floor that this
+        // request has caused.
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
         let next = sharing_if_fair_by(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
         let Some(fair_share) = line.fair_share_mut() else { continue };
@@ -173,15 +179,15 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
     }
 }
 
-/// Counts a shadow line's cost as its tenant's use. Call this after the line has been taken by itself, as a
-/// debt.
+/// Counts the cost of a shadow policy's line as its tenant's use. Call this after a separate store call has
+/// charged the line as a debt.
 pub fn after_separate_take(line: &Line<'_>) {
     if let Some(fair_share) = line.fair_share().filter(|_| line.rule == ChargeRule::Fitting && line.fits()) {
         fair_share.bucket.take(fair_share.named_sharer(), line.cost());
     }
 }
 
-/// Counts what has become of a request, for operators.
+/// Counts the line's cost as admitted, or as denied in favour of others, for the per-tenant figures.
 pub fn record(core: &Core, line: &Line<'_>, limit: &LimitVerdict, is_admitted: bool) {
     let cost_if = |counts: bool| if counts { line.cost().or_zero() } else { Tokens::ZERO };
     let admitted = cost_if(is_admitted || line.rule != ChargeRule::Fitting);

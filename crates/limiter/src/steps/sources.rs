@@ -1,6 +1,9 @@
-//! A *plan*, which is the quotas that name one credit in `then`, and that credit are the two *sources* of one
-//! cost. This joins their charges, and divides the cost between them as [`credit`](crate::credit) has
-//! decided. Each quota is charged all of the plan's part.
+//! Links the charges of a plan and its prepaid credit, and divides one cost between them as
+//! [`credit`](crate::credit) has decided. Each quota of a plan is charged the plan's whole part.
+//!
+//! A *plan* is the quotas whose `then` names one prepaid credit, which pays once they are used up. An
+//! *advance* is what credit has paid in a quota's place. An *order* is one request inside the limiter, with
+//! one *line* for each limit that it matches. The *store* is the region's Redis, or its in-memory substitute.
 
 use crate::charge::{ChargeRule, LineCharge, PayerState, Portion};
 use crate::line::Line;
@@ -21,12 +24,12 @@ use quorate_store::{ReceiptKept, ReceiptStep, StoreError, UsageCharge, UsageRefu
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// How much longer than needed the store keeps a count of what credit has paid.
+/// The store's counters of what credit has paid are kept this much longer than they are needed.
 const COUNT_MARGIN: Micros = Micros::seconds(15);
 
 /// Places each credit's charge after those of its quotas, and links them. At first the quotas pay the whole
-/// cost. A credit of 0 is left out unless the request is a refund, because the credit may have paid before it
-/// expired. `retried` is the request's receipt step, if its caller may send it again.
+/// cost. A credit whose size is 0 is left out, except for a refund: the credit may have paid before it
+/// expired. `retried` is the operation on the request's receipt, if its caller may send the request again.
 pub fn link<'a>(
     active: &ActivePolicies,
     charges: impl Iterator<Item = LineCharge<'a>>,
@@ -60,8 +63,8 @@ pub fn link<'a>(
     linked
 }
 
-/// Removes each credit of 0 that gets no part of a refund, so that the quotas answer alone, as they do for a
-/// charge. Call this once the costs are divided.
+/// Removes the line of each credit whose size is 0 and that gets no part of a refund. Its quotas then answer
+/// alone, as they do for a charge. Call this once the costs are divided.
 pub fn unlink_empty(order: &mut Order<'_>) {
     let is_empty = |line: &Line<'_>| line.is_credit() && line.is_idle() && !line.size().is_positive();
     if !order.lines.iter().any(is_empty) {
@@ -77,8 +80,8 @@ pub fn unlink_empty(order: &mut Order<'_>) {
     }
 }
 
-/// Links the `quotas`, which all have the same cost, and their `credit` as the payers of one cost: the sum of
-/// the two.
+/// Links the `quotas` and their `credit` as the payers of one cost. All quotas have the same cost, and the
+/// whole is that cost plus the credit's.
 pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
     let Some(first) = quotas.first() else { return };
     let (whole, credit_pays) = (first.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
@@ -106,8 +109,8 @@ pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried:
     }
 }
 
-/// The id of a count of what credit has paid for a plan. `plan` is the joint id of the plan's quotas. The
-/// count lies on the customer's shard.
+/// The id of a counter of what credit has paid for a plan. `plan` is the joint id of the plan's quotas. In a
+/// Redis Cluster the counter is on the customer's shard.
 fn count_id(plan: BucketId, purpose: &[u8]) -> BucketId {
     let mut id = BucketId::default();
     blake3::Hasher::new().update(b"credit").update(&plan.0).update(purpose).finalize_xof().fill(&mut id.0);
@@ -127,10 +130,11 @@ pub fn paid_for(quota: &LineCharge<'_>) -> Option<PaidFor> {
     Some(PaidFor { payer: payer(quota, quota.bucket()), window: quota.window()?, size })
 }
 
-/// The count of what `credit` pays for these `quotas`, in whole tokens. The pool repays it if they prove to
-/// have had room. A settlement may follow for the time `settled_within`.
+/// The counter of the advance: the whole tokens that `credit` pays in place of these `quotas`. The pool
+/// repays them to the credit if the quotas prove to have had room. `settled_within` is how long the request
+/// may still be settled.
 ///
-/// `None` if a quota is 0, and so never repays.
+/// `None` if a quota's size is 0, since such a quota never repays.
 pub fn advance<'c, 'p: 'c>(
     quotas: impl Iterator<Item = (&'c LineCharge<'p>, Option<PaidFor>)>,
     credit: &'c LineCharge<'p>,
@@ -180,7 +184,7 @@ pub fn divide(order: &mut Order<'_>, payers: Payers, tokens: Tokens) {
     order.lines[payers.credit] = credit.with(LineCharge { advance, ..LineCharge::clone(credit) });
 }
 
-/// Whether one of the plan's running quotas is 0, so that credit pays for everything.
+/// Whether one of the plan's current quotas has a size of 0, so that credit pays for everything.
 pub fn is_plan_empty(order: &Order<'_>, payers: Payers) -> bool {
     order.lines[payers.quotas()].iter().any(|quota| quota.is_limited() && quota.size() == Tokens::ZERO)
 }
@@ -200,9 +204,10 @@ pub fn change_portion(line: &mut Line<'_>, change: impl FnOnce(&mut Portion)) {
 
 /// Divides the costs of an order between plan and credit after the store has failed with this `error`.
 ///
-/// Without the store nobody knows that a quota is used up, unless it is 0. So the quotas decide alone, each
-/// by its own `on_store_failure`. But a cost that the store may have taken stays as it was divided, and a
-/// refund fails, since only the store knows what credit has paid.
+/// Without the store nobody knows that a quota is used up, unless its size is 0. So the quotas pay
+/// everything, and each decides by its own `on_store_failure`. There are two exceptions. A cost that the
+/// store may have taken stays divided as it was. A refund fails, since only the store knows what credit has
+/// paid.
 pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
     for payers in order.with_credit() {
         let credit = &order.lines[payers.credit];
@@ -218,10 +223,11 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
     }
 }
 
-/// Notes the debts that the store's answer shows on plans that credit [backs](Portion::backs_plan).
+/// Records the debts that the store's answer shows on the order's plans, so that their credit can [pay them
+/// later](Portion::backs_plan).
 ///
-/// Call this only once the request will move nothing to credit by itself. A second move of the same tokens
-/// would charge credit for a refund that the quota has no room for.
+/// Call this only once the request itself will move no more tokens to credit. Otherwise the same tokens would
+/// be moved twice: credit would pay again, and the quota would have no room for the refund.
 pub fn note_debts(core: &Core, order: &Order<'_>) {
     for payers in order.backed_plans() {
         let peak = order.lines[payers.quotas()].iter().map(debt_of).fold(Tokens::ZERO, Tokens::max);
@@ -232,8 +238,8 @@ pub fn note_debts(core: &Core, order: &Order<'_>) {
     }
 }
 
-/// The record of the quotas and credit of `payers` as the `order` has found them, for a later move of their
-/// debt.
+/// A snapshot of the quotas and credit of `payers` as the `order` has found them. It is kept so that the
+/// quotas' debt can be moved to the credit later.
 pub fn charged_plan(core: &Core, order: &Order<'_>, payers: Payers) -> Option<ChargedPlan> {
     let found = |line: &Line<'_>| {
         let reading =
@@ -276,7 +282,8 @@ pub fn local_counts(line: &Line<'_>) -> impl Iterator<Item = UsageCharge> + use<
     counts.into_iter().flatten().flatten()
 }
 
-/// What the `credit` in this line has paid in its quotas' windows, and for the request's id.
+/// Two amounts that the credit in line `credit` has paid, by the store's answer: the total in its quotas'
+/// current windows, and the total for this request id.
 pub fn paid_by_credit(order: &Order<'_>, credit: usize) -> (Tokens, Tokens) {
     let usage = order.lines.iter().filter(|line| line.counter.is_some()).count();
     let earlier = order.lines[..credit].iter().flat_map(local_counts).count();
@@ -287,7 +294,8 @@ pub fn paid_by_credit(order: &Order<'_>, credit: usize) -> (Tokens, Tokens) {
     (next(portion.paid_in_window), next(portion.paid_for_id))
 }
 
-/// Records in the `limits` of an order what each quota and credit pays, and which of them responses report.
+/// Records in the verdicts (`limits`) what each quota and credit pays. Also marks whether the quotas or the
+/// credit are in use, since responses report those.
 pub fn describe(order: &Order<'_>, limits: &mut [LimitVerdict]) {
     for payers in order.with_credit() {
         let (quotas, credit) = (&limits[payers.quotas()], &order.lines[payers.credit]);

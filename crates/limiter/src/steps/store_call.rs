@@ -1,4 +1,8 @@
-//! Converts lines into a call to the store.
+//! Builds the store call that charges a request's lines.
+//!
+//! A *line* is the part of a request that concerns one limit. The *store* is the region's Redis, or its
+//! in-memory substitute. *Usage* is the count of tokens for billing, which the store keeps beside the bucket
+//! and reports to the Raft log.
 
 use super::{sources, usage};
 use crate::charge::{ChargeKind, ChargeRule};
@@ -15,7 +19,7 @@ use quorate_telemetry::trace;
 use quorate_telemetry::trace_span;
 use tracing::Instrument as _;
 
-/// Takes all lines or none, in one traced call.
+/// Charges all `lines` or none, in one traced store call.
 pub async fn send<S: Store>(
     store: &S,
     lines: &[Line<'_>],
@@ -27,8 +31,8 @@ pub async fn send<S: Store>(
     store.take(Take { if_late: if_late(lines), ..build(lines.iter(), step) }).instrument(span).await
 }
 
-/// What to do with a call that reaches the store after its timeout. Its charges stand only if
-/// `on_store_failure` has admitted the request without counting it. Otherwise they are refunded.
+/// What to do with a call that reaches the store after its timeout. Its charges are kept only if
+/// `on_store_failure` has admitted the request without counting it elsewhere. Otherwise they are refunded.
 fn if_late(lines: &[Line<'_>]) -> IfLate {
     let passes_uncounted = |line: &Line<'_>| match line.policy.policy.on_store_failure {
         OnStoreFailure::Allow => true,
@@ -67,8 +71,8 @@ pub fn build<'c, 'a: 'c>(
             local_counts.extend(sources::local_counts(line));
         }
         advances.extend(usage::advance(line, line.cost_to_take()));
-        // Use the newest edition. A retry updates all lines but overrides, which are the same in every
-        // edition.
+        // Use the newest edition (the number of the published policies). A repeated attempt updates the
+        // policy of every line but an override's, which is the same in every edition.
         take.edition = take.edition.max(line.policy.edition);
         // A `split` quota also keeps an account outside the store, since no pool would know its usage after a
         // data loss.
@@ -97,8 +101,8 @@ pub fn build<'c, 'a: 'c>(
     take
 }
 
-/// The id of the second bucket that serves while the region decides this bucket alone. Both lie on the same
-/// shard of a Redis Cluster.
+/// The id of the second bucket that holds the whole limit while the region decides this bucket without the
+/// pool. Both are on the same shard of a Redis Cluster.
 pub fn local_id(BucketId(mut id): BucketId) -> BucketId {
     id[2] = !id[2];
     BucketId(id)
@@ -117,7 +121,8 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     };
     let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
     let spent_min = line.payer_state().spent_min();
-    // A refund must fit a bucket in debt, even if all of it is excess and its cost is now zero.
+    // A refund must be accepted even by a bucket in debt. That holds also if the whole refund was dropped as
+    // excess, so that its cost is now zero.
     let fits_any_level = spent_min.is_some() || line.excess_refund.is_positive();
     let mut debt = DebtRule {
         must_leave: if fits_any_level { Tokens(-EXACT_MAX) } else { line.must_leave() + must_find },
@@ -140,6 +145,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
     TakeCharge { bucket, shape, initial, cost, enforce: line.is_enforced() || spent_min.is_some(), debt }
 }
 
+/// Adds to the `debt` rule the floor that the line must leave for other priority classes and tenants.
 fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
     match line.terms.source {
         TokenSource::Own | TokenSource::LocalBucket => {
@@ -148,7 +154,7 @@ fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
         TokenSource::Overdraft(_) => debt.must_leave += line.kept_in_store(),
         // A shadow's allowed debt was computed from the funds above the floor, so the floor is in it already.
         TokenSource::Owing { why: Fallback::Shadow, .. } => {}
-        // The tokens of other regions must not stand in for the floor.
+        // Tokens in other regions must not count towards the floor.
         TokenSource::Owing { why: Fallback::Pool, .. } if kept.tokens().is_positive() => {
             debt.must_leave = debt.must_leave.max(line.overdraft()) + kept.tokens();
             debt.overdraw = Some(kept.in_pool).filter(|in_pool| in_pool.tokens.is_positive());
@@ -183,7 +189,7 @@ fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
         });
     }
     if charge.cost == Tokens::ZERO && line.least_to_pass().is_positive() {
-        // Nothing is counted: the allowance is empty, and this action holds no permit.
+        // This charge cannot be counted: the limit is 0, and `Count` acquires no permit.
         let cost = line.least_to_pass();
         return Some(CountCharge { cost, action: CountAction::Count, debt_max: None, ..charge });
     }

@@ -1,4 +1,9 @@
-//! Takes all lines of an order from the store, or none.
+//! Makes one attempt at an order: a store call that charges all of its lines or none.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. A line's
+//! *terms* say which tokens it may use, and whether it may pass without fitting. The *store* is the region's
+//! Redis, or its in-memory substitute. The *lease loop* is the background task that leases tokens from the
+//! pool.
 
 use super::{demand, sharing, store_call};
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
@@ -14,7 +19,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::counted::CountAction;
 use quorate_store::{Store, StoreError, Taken};
 
-/// A further attempt at an order that the store has answered.
+/// Which lines to send to the store again, and on which terms, after it has answered an order once.
 pub enum Retake<'c> {
     /// All lines, on their current terms.
     Same,
@@ -22,11 +27,12 @@ pub enum Retake<'c> {
     On(Vec<TakeTerms>),
     /// All lines on these terms, but the earlier answer stands unless this one admits the request.
     IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
-    /// Only the lines with these indices, on these terms. They cannot deny, so the request stays decided.
+    /// Only the lines with these indices, on these terms. They belong to shadow policies and cannot deny, so
+    /// the request's outcome stands.
     OnlyLines(Vec<(usize, TakeTerms)>),
 }
 
-/// The first attempt.
+/// Makes the first attempt at an order, and records the store's answer in it.
 ///
 /// # Errors
 /// The store has failed.
@@ -83,6 +89,7 @@ async fn from_cache_or_store<S: Store>(
     Ok(taken)
 }
 
+/// Whether the denial cache handles this kind of limit: a token bucket, or a sliding limit with a pool.
 fn has_cached_kind(line: &Line<'_>) -> bool {
     matches!(line.kind, ChargeKind::TokenBucket | ChargeKind::Slots)
 }
@@ -206,8 +213,9 @@ async fn take_only_lines<S: Store>(
     }
 }
 
-/// Tells the lease loop a line's new level, and flags the bucket if a debt needs a lease. `is_late` marks a
-/// charge whose demand the loop has seen already, but which did not wait for this bucket.
+/// Tells the lease loop a line's new level, and flags the bucket if a debt needs a lease. `is_late` is set if
+/// the line was charged only now although it did not wait for a lease itself. The loop has then counted its
+/// demand already.
 fn note_level(core: &Core, line: &Line<'_>, order: &Order<'_>, is_late: bool) {
     let Some((demand, stored)) = line.demand.as_ref().zip(line.stored()) else { return };
     let owing = [Fallback::Alone, Fallback::Recovery, Fallback::Shadow, Fallback::Billing];

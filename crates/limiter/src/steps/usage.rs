@@ -1,4 +1,9 @@
-//! Counts what requests use of the policies that keep usage.
+//! Builds the usage charges of a request. A usage count's *label* says what it counts: the policy, the window
+//! and the descriptor values. A *meter* is a policy that only counts usage.
+//!
+//! *Usage* is the count of tokens for billing, which the store keeps beside the bucket and reports to the
+//! Raft log. A *line* is the part of a request that concerns one limit. The *store* is the region's Redis, or
+//! its in-memory substitute. An *advance* is what credit has paid in a quota's place.
 
 use crate::charge::{ChargeKind, LineCharge};
 use crate::line::Line;
@@ -15,10 +20,11 @@ use quorate_quota::usage::{UsageLabel, UsagePeriod, Values};
 use quorate_store::{ReceiptAction, ReceiptStep, Store, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
+/// The descriptor value in the catch-all usage row.
 const OTHER: &str = "(other)";
 
-/// Labels the usage counts that the request may start. A request without a cost starts none, unless it
-/// `has_receipt`.
+/// Gives a label to each usage count that the request may create in the store. A zero-cost request creates
+/// none, unless it `has_receipt` and so may be settled later.
 pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>], has_receipt: bool) {
     let (redaction, counted) =
         (core.redaction(), charges.iter_mut().filter(|charge| charge.counter.is_some()));
@@ -41,8 +47,8 @@ pub fn label(core: &Core, request: &Request<'_>, charges: &mut [LineCharge<'_>],
     }
 }
 
-/// Labels a charge without its descriptor values, so that a settlement can start a usage count that the store
-/// lacks. The member [finds the values](quorate_pool::Pool::missing_values) later.
+/// Gives a charge a label without descriptor values, so that a settlement can create a usage count that the
+/// store lacks. The region's Raft node [fills in the values](quorate_pool::Pool::missing_values) later.
 pub fn label_if_unlabelled(charge: &mut LineCharge<'_>) {
     if charge.cost().is_positive() && charge.counter.as_ref().is_some_and(|counter| counter.label.is_empty())
     {
@@ -80,10 +86,10 @@ pub fn as_catch_all<'a>(meter: &LineCharge<'a>, is_registered: bool) -> Option<L
     })
 }
 
-/// What the store has yet to count for this line.
+/// The usage charge for this line. Its cost is zero if the store has counted the line already.
 pub fn charge(line: &Line<'_>, step: Option<&ReceiptStep>) -> Option<UsageCharge> {
     let Counter { bucket, ttl, ref label, .. } = *line.counter.as_deref()?;
-    // Usage is exact even where the bucket takes less.
+    // Count the exact cost as usage, even where the bucket is charged a capped amount.
     let tokens = line.cost() + line.excess_refund;
     let cost = if line.cost_to_take() == Tokens::ZERO { 0 } else { line.scale().count(tokens) };
     let is_settlement = step.is_some_and(|step| step.action == ReceiptAction::Settle);
@@ -106,10 +112,10 @@ pub fn advance(line: &Line<'_>, tokens: Tokens) -> Option<UsageCharge> {
     })
 }
 
-/// Sets `lost_usage` on each refund whose window the store has lost data in, so that the refund can take back
-/// that usage too. Such a bucket has room for the lost reserve, and the answer reports that much as refunded.
-/// Settlements of lost receipts may have taken the store's own count below zero already. Returns whether any
-/// line is such a refund.
+/// Sets `lost_usage` on each refund whose window began before the store lost its data. The refund can then
+/// also take back usage from before the loss. Its bucket has room for the lost reserve, and the answer
+/// reports that much as refunded. The store's own count may already be negative, after settlements of lost
+/// receipts. Returns whether any line is such a refund.
 pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) -> bool {
     let mut has_any = false;
     for line in lines {
@@ -126,7 +132,8 @@ pub fn find_lost_usage(core: &Core, store: &impl Store, lines: &mut [Line<'_>]) 
     has_any
 }
 
-/// The count that a line refunds, if the store has lost its data in that count's window.
+/// If the line is a refund, and the store has lost its data during the window of the line's usage count: that
+/// count's id.
 pub fn refunded_after_loss(core: &Core, store: &impl Store, line: &Line<'_>) -> Option<BucketId> {
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO)?;
     let has_lost = |at: Micros| match line.kind {
@@ -142,7 +149,7 @@ pub fn refunded_after_loss(core: &Core, store: &impl Store, line: &Line<'_>) -> 
 /// the log (`elsewhere`) at 0 or above.
 pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
     let Counter { bucket, ttl, .. } = *line.counter.as_deref()?;
-    // The pool's row has its values already.
+    // The label needs no descriptor values, since the pool's usage row has them already.
     let label = label_of(line, Values::of(std::iter::empty::<(&str, &str)>()))?;
     let (cost, refund) = (line.scale().count(line.cost()), UsageRefund::DownTo(elsewhere.saturating_neg()));
     Some(UsageCharge { bucket, cost, is_unconditional: true, refund, ttl, label })
@@ -152,8 +159,8 @@ pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
 /// neither. It never takes the usage below zero, although a correction or a loss of data may have made room
 /// in the bucket.
 fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
-    // A settlement in `split` does not follow the bucket: a reset may have filled that, and the estimate must
-    // still come off the invoice.
+    // In `split` mode a settlement lowers the usage even if the bucket has no room. A reset may have filled
+    // the bucket, and the estimate must still come off the invoice.
     let follows_bucket = bucket_matches_usage(line) && (line.policy.pooled || !is_settlement);
     match follows_bucket {
         _ if line.cost() >= Tokens::ZERO || planted(Bug::DroppedRefundCounted) => UsageRefund::Whole,
@@ -170,9 +177,9 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
     }
 }
 
-/// Whether the bucket and the usage count the same tokens. They differ for a meter, for a shadow policy,
-/// whose usage includes what did not fit, and for a policy in micro-tokens, which was charged before it kept
-/// usage.
+/// Whether the bucket and the usage count the same tokens. They differ in three cases. A meter has no bucket.
+/// A shadow policy's usage includes what did not fit. A policy in micro-tokens was being charged before it
+/// began to keep usage.
 pub fn bucket_matches_usage(line: &Line<'_>) -> bool {
     !line.policy.policy.shadow && line.scale() == Scale::Whole && !line.is_meter()
 }

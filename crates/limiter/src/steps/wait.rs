@@ -1,4 +1,10 @@
-//! A denied request waits for a lease that is on its way.
+//! Lets a request that the store has denied wait for a lease. The request *flags* its buckets, which asks the
+//! lease loop for more tokens.
+//!
+//! An *order* is one request inside the limiter, with one *line* for each limit that it matches. The *store*
+//! is the region's Redis, or its in-memory substitute. The *lease loop* is the background task that leases
+//! tokens from the pool. The *member* is the region's Raft node, and *replicas* are the region's other
+//! daemons.
 
 use super::{demand, restart};
 use crate::charge::ChargeKind;
@@ -21,8 +27,8 @@ use tracing::field::Empty;
 
 /// How long to wait beyond a window's end on the monotonic clock, so that it has ended in cluster time too.
 const WINDOW_END_MARGIN: Micros = Micros::millis(10);
-/// The longest wait of a replica in a partition. Its member installs the kept part of a lease within this
-/// time.
+/// The longest that a request on a replica waits during a partition. Within this time the member puts into
+/// the store the lease that the region keeps under `on_partition: keep`.
 const KEPT_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
 const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
@@ -41,11 +47,12 @@ pub struct Wait<'c> {
     /// that comes first.
     until: Instant,
     until_in_window: Instant,
-    /// See [`installs`].
+    /// For each denying line: how many leases had reached the store at the last look. See [`installs`].
     installs_seen: Vec<Option<u64>>,
-    /// See [`decided_cost`].
+    /// The total cost that the order's buckets had decided when the wait began. See [`decided_cost`].
     decided_before: Tokens,
     has_asked_again: bool,
+    /// Whether the request is also queued on the buckets in which it fitted at first.
     awaits_others: bool,
     has_retried: bool,
     /// How the wait ends. Set once the next attempt is the last.
@@ -122,13 +129,13 @@ impl<'c> Wait<'c> {
     }
 
     /// Waits until another attempt may pass, no lease is coming, or the time is up. Returns whether to make
-    /// one.
+    /// another attempt.
     pub async fn pause(&mut self, core: &Core, order: &mut Order<'_>) -> bool {
         if order.outcome != OrderOutcome::Denied || self.ending.is_some() {
             return false;
         }
-        // Wait for the other limits only if the denying ones may be served. Otherwise a flood of denied
-        // requests would draw those limits' tokens into this region.
+        // Queue on the request's other limits only if the denying ones may be served. Otherwise a flood of
+        // denied requests would draw those limits' tokens into this region.
         if order.lines.len() > 1 && !self.awaits_others && order.denying().all(may_be_served) {
             self.await_others(core, order);
         }
@@ -179,19 +186,19 @@ impl<'c> Wait<'c> {
             .map_err(|_| WaitOutcome::TimedOut)
     }
 
-    /// The indices of the denying lines whose leases the request waits for. One bucket may have got its lease
-    /// while another has run out. No lease comes for that other bucket while the request is not queued on it,
-    /// so it counts only if no queued line denies.
+    /// The indices of the denying lines whose leases the request waits for. Normally these are the lines on
+    /// whose buckets it is queued. Another bucket may run out meanwhile, but gets no lease for this request.
+    /// So such a line is returned only if no queued line denies.
     fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
         let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
         let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.awaits_others || self.awaited[at]);
         if queued.is_empty() { others } else { queued }
     }
 
-    /// Makes a request wait for the pooled buckets that it fitted at first, too.
+    /// Also queues the request on the pooled buckets in which it fitted at first.
     ///
-    /// The request has taken nothing from them. Otherwise the region would return their tokens meanwhile, or
-    /// lease too few for the crowd that retries with it.
+    /// The denied request has taken nothing from those buckets. Without this, the region would return their
+    /// tokens to the pool meanwhile, or lease too few for all the requests that retry together.
     fn await_others(&mut self, core: &Core, order: &mut Order<'_>) {
         self.awaits_others = true;
         for (line, _) in order.lines.iter_mut().zip(&self.awaited).filter(|(_, awaited)| !**awaited) {
@@ -284,6 +291,7 @@ fn max_wait(core: &Core, order: &Order<'_>, views: &[View]) -> Option<Micros> {
     Some(wait)
 }
 
+/// Whether a lease could bring the tokens that a denying line lacks.
 fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
     let Some(stored) = line.stored().filter(|_| line.may_wait()) else { return false };
     // A zero-cost check has counted on the pool already. It waits only if other regions can pay its debt.
@@ -326,19 +334,22 @@ pub fn may_fit_within(core: &Core, line: &Line<'_>, time: Micros) -> bool {
     time.is_positive() && by_itself.map_or(by_lease, |by_itself| by_itself.min(by_lease)) <= time
 }
 
-/// Whether this is a replica whose store lacks a standing allotment that its member could install at once.
+/// Whether this is a replica whose store lacks the lease that the region gets without asking in each window
+/// of a short quota. The member can put that lease into the store at once.
 fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
     let has_no_lease = line.stored().is_some_and(|stored| stored.cap == line.shape().cap);
     core.pool().is_replica() && line.short_window().is_some() && has_no_lease
 }
 
-/// Whether a replica's member may have a standing allotment for the line even in a partition.
+/// Whether this is a replica whose member can supply the line's lease even in a partition, because the region
+/// keeps it under `on_partition: keep`.
 fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
     lacks_standing(core, line) && line.policy.policy.in_partition() == OnPartition::Keep
 }
 
-/// The tokens that a waiting line needs. If it has no cost to take, any lease that pays the debt is enough,
-/// or one that brings the store up to the line's floor.
+/// The tokens that a waiting line needs. For a line with no cost to charge, that is enough to restore the
+/// tokens that it must leave to other classes and tenants. It is at least one unit, since any lease that pays
+/// the debt will do.
 fn cost_to_await(line: &Line<'_>) -> Tokens {
     let below_floor =
         line.stored().map(|got| line.kept_in_store() - (got.level - line.overdraft()).or_zero());
@@ -354,8 +365,8 @@ fn window_left(core: &Core, order: &Order<'_>) -> Option<Micros> {
     Some((end - core.time().now()?).or_zero())
 }
 
-/// For each line that denies: how many leases have come for it. Those of the other lines bring the request no
-/// closer.
+/// For each line that denies: how many leases have reached the store for its bucket. `None` for the other
+/// lines, whose leases would not help the request.
 fn installs(order: &Order<'_>) -> Vec<Option<u64>> {
     let of = |line: &Line<'_>| Some(line.demand.as_ref().filter(|_| line.denies())?.installs());
     order.lines.iter().map(of).collect()

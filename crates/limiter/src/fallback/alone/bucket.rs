@@ -1,8 +1,10 @@
-//! The local bucket: a second bucket in the store, with the whole rate and burst of a token bucket.
+//! Decides a token bucket while the region cannot reach the pool. Charges then go to the *local bucket*: a
+//! second bucket in the store (the region's Redis), with the limit's whole rate and burst. The *pooled
+//! bucket* is the usual one, with the region's reserve and lease.
 //!
-//! The local bucket does not see what the region's pooled bucket admits, and the reverse. So whichever takes
-//! over is first lowered to the level of the other. That never adds a token, and a second daemon finds
-//! nothing left to lower.
+//! Neither bucket sees what the other admits. So at each switch, the bucket that takes over is first lowered
+//! to the level of the other. Lowering never adds a token, and a second daemon that repeats it changes
+//! nothing.
 
 use crate::line::{Line, StoreAnswer};
 use crate::policy::active::ActivePolicy;
@@ -46,7 +48,8 @@ impl<'a, S: Store> BucketSide<'a, S> {
         self.take(Tokens::ZERO, Tokens::ZERO).await
     }
 
-    /// Lowers the bucket from what was `read` to `target`, and never below. Returns its level.
+    /// Lowers the bucket's level to `target`, and never below it. `read` is the store's last answer for the
+    /// bucket. Returns the new level.
     ///
     /// # Errors
     /// The store has failed, or a lease has moved tokens since the target was worked out.
@@ -69,8 +72,9 @@ impl<'a, S: Store> BucketSide<'a, S> {
     }
 }
 
-/// Lowers the local bucket by what is known to be used. Returns false if the region's own bucket serves
-/// better, because the store has lost its data and the local bucket has yet to refill.
+/// Prepares the local bucket to serve, by lowering it by the tokens that are known to be used. Returns false
+/// if the pooled bucket should serve instead, because the store has lost its data and the local bucket has
+/// yet to refill.
 pub(super) async fn take_over<S: Store>(
     core: &Core,
     store: &S,
@@ -110,8 +114,8 @@ async fn known_use<S: Store>(
     Ok(judge::bucket::known_use(line, &own, &look::view_of(core, line, now), lasted))
 }
 
-/// Charges the region's bucket with what was admitted alone, until it and the pool together hold no more than
-/// the local bucket.
+/// Once the pool is reachable again, charges the pooled bucket with what the local bucket has admitted.
+/// Afterwards the pooled bucket and the pool together hold no more than the local bucket.
 pub(super) async fn hand_back<S: Store>(
     core: &Core,
     store: &S,

@@ -1,4 +1,8 @@
-//! Tells the pool what buckets have used while the region decided them alone.
+//! After a partition, tells the pool what the region has admitted without leases under `on_partition: local`.
+//!
+//! A region *decides alone* when it admits requests by the whole limit, without leases. The *lease loop* is
+//! the background task that leases tokens from the pool. The *member* is the region's Raft node, and
+//! *replicas* are the region's other daemons.
 
 use super::{bucket, permits};
 use crate::policy::active::ActivePolicy;
@@ -10,7 +14,8 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_store::{Store, StoreError};
 
-/// Hands one page of the buckets that were decided alone back to the pool. Call this regularly.
+/// Tells the pool what was used of the next batch of buckets that the region decided alone. Call this
+/// regularly.
 pub async fn hand_back<S: Store>(core: &Core, store: &S) {
     if core.link().is_cut_off() || !core.alone_buckets().has_any() {
         return;
@@ -40,8 +45,8 @@ pub async fn hand_back<S: Store>(core: &Core, store: &S) {
     futures::future::join_all(core.alone_buckets().next_page().into_iter().map(one)).await;
 }
 
-/// Reads a bucket's level, and makes the lease loop ask for any debt. A member that was away has missed the
-/// debts that its replicas have made.
+/// Reads a bucket's level, and makes the lease loop ask the pool to cover any debt. The read is needed
+/// because a member that was down has not seen the debts that its replicas made.
 async fn report_debt<S: Store>(
     core: &Core,
     store: &S,

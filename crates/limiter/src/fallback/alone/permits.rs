@@ -1,8 +1,10 @@
-//! Permits that a region issues without a lease.
+//! Permits (slots of a concurrency limit) that a region issues without a lease, as when it cannot reach the
+//! pool.
 //!
-//! The store counts them with all others, so a region never has more than the limit. Nothing is deducted for
-//! other regions, whose holders may have released theirs at any time. Afterwards the region leases as many as
-//! are in use. Those that the pool cannot cover are not renewed, and end with their `ttl`.
+//! The region's store counts these permits together with its leased ones, so one region never exceeds the
+//! limit. Other regions' permits are not deducted, since their holders may have released them. Afterwards the
+//! region leases as many permits as are in use. Those that the pool cannot cover are not renewed, and end
+//! with their `ttl`.
 
 use crate::line::{Line, TokenSource};
 use crate::policy::active::ActivePolicy;

@@ -1,14 +1,16 @@
-//! The stored format of anchors, in a member's folder and in what it publishes to replicas. Released versions
-//! read and write this layout.
+//! The stored format of *anchors*, which pair cluster time with a monotonic clock. The region's Raft node
+//! writes them to its data folder, and publishes them to the region's other daemons. Released versions read
+//! and write this layout.
 
 use super::{Anchor, Anchors, FormerAnchor};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// A sentinel for `ahead`. A last former anchor with this value is no anchor: its `reached` holds the count
-/// of set-backs.
+/// A sentinel for `ahead`, which marks the last list element as not an anchor. That element's `reached` holds
+/// how often an operator has set cluster time back.
 const SET_BACKS_MARKER: Micros = Micros(i64::MIN);
 
+/// The encoding of `Anchors`: the current anchor, and the former ones.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredAnchors(Anchor, Vec<FormerAnchor>);
 

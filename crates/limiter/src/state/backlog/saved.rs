@@ -1,4 +1,7 @@
-//! The backlog as a member keeps it on disk. This is a stored format, and so are the types in it.
+//! The on-disk form of the backlog. All types in this file are a stored format.
+//!
+//! The *backlog* holds the costs that were admitted while the store was down. A *receipt* is the store's
+//! record of a request id, by which it recognizes a retry or a settlement.
 
 use super::{Backlog, BacklogCall, key_of};
 use crate::state::counter::Counter;
@@ -17,16 +20,16 @@ use serde::{Deserialize, Deserializer, Serialize};
 pub struct SavedBacklog {
     /// When the backlog was saved, by the wall clock.
     pub at: Micros,
-    /// Whether the file is complete: the daemon admitted nothing after saving it, and has lost nothing that
-    /// the log does not know of.
+    /// Whether the file is complete: the daemon admitted nothing after saving it, and the Raft log knows of
+    /// any usage that the daemon has lost.
     pub is_whole: bool,
     sums: Vec<SavedCost>,
     reports: Vec<SavedReport>,
-    /// Set if the reports may have been sent: a receipt that is older than all of theirs. Releases up to
-    /// 0.5.0 end the file before it.
+    /// Set if the reports may have been sent: the id of a receipt that was issued before all of theirs. While
+    /// the store has that receipt, it has theirs too. Files of releases up to 0.5.0 end before this field.
     #[serde(deserialize_with = "none_at_the_end")]
     pub witness: Option<ReceiptId>,
-    /// The receipt's home for each of `reports`.
+    /// For each of `reports`: the customer on whose Redis Cluster shard its receipt is stored.
     #[serde(deserialize_with = "none_at_the_end")]
     homes: Vec<ReceiptHome>,
     /// How long the receipt is kept, for each of `reports`. Files of releases up to 0.7.0 end before this
@@ -38,6 +41,7 @@ pub struct SavedBacklog {
     plans: Vec<Option<Box<ChargedPlan>>>,
 }
 
+/// Deserializes a field that older files lack, and gives its default if the file ends before it.
 fn none_at_the_end<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Ok(T::deserialize(from).unwrap_or_default())
 }
@@ -47,6 +51,7 @@ impl SavedBacklog {
         Self { witness, ..self }
     }
 
+    /// Whether the saved backlog has per-bucket sums of costs that have no receipt yet.
     pub fn has_open_sums(&self) -> bool {
         !self.sums.is_empty()
     }
@@ -63,7 +68,7 @@ struct SavedReport {
     digest: [u8; 16],
     windows_at: Micros,
     is_brief: bool,
-    /// The age of the caller's call. `None` for the report of a sum.
+    /// The age of the caller's request. `None` if the report is a sum of several requests' costs.
     call_age: Option<Micros>,
     costs: Vec<SavedCost>,
 }

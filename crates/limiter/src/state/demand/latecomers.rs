@@ -1,17 +1,21 @@
-//! Detects requests that begin to wait too late for the lease loop's sample.
+//! Detects requests that begin to wait for a lease just after the lease loop has sampled their bucket's
+//! demand.
+//!
+//! The *lease loop* is the background task that leases tokens from the pool.
 //!
 //! The lease loop has a thread of its own. A request may begin to wait after the loop has sampled its bucket,
 //! and before the loop says that no lease is coming. That decision has not considered the request.
 
 use std::sync::atomic::{AtomicU8, Ordering::SeqCst};
 
-/// The loop has taken a sample, and has not yet made the bucket idle.
+/// State: the lease loop has sampled the bucket's demand, and has not yet said that no lease is coming.
 const SAMPLED: u8 = 1;
-/// A request has begun to wait since the loop's last sample.
+/// State: a request has begun to wait since the lease loop's last sample.
 const LATE: u8 = 2;
-/// The late request is in a newer sample, on which the loop has yet to decide.
+/// State: the lease loop has taken a new sample that includes the late request, and has yet to decide on it.
 const RESAMPLED: u8 = 3;
 
+/// A state machine that says whether the lease loop has overlooked a waiting request.
 #[derive(Debug, Default)]
 pub(super) struct Latecomers(AtomicU8);
 

@@ -1,5 +1,10 @@
-//! The state of one bucket with `yield` or `fair_by`: each tenant's recent use, and the demand to report to
-//! the lease loop or the member.
+//! The state of one bucket that priority classes (`yield`) or tenants (`fair_by`) compete for: each tenant's
+//! recent use, and the demand to report to the lease loop or the member.
+//!
+//! The *store* is the region's Redis, or its in-memory substitute. The *lease loop* is the background task
+//! that leases tokens from the pool. The *member* is the region's Raft node, and *replicas* are the region's
+//! other daemons. A request's *floor* is the tokens that it must leave in the bucket for other priority
+//! classes and tenants.
 
 use super::room::SharingRoom;
 use super::tenants::{RequestCosts, TenantRates, TenantTable, Totals};
@@ -14,9 +19,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-/// The tenants are ranked anew at most this often.
+/// The bucket's tenants are ranked by demand at most this often.
 pub(super) const SUMMARY_FOR: Micros = Micros::millis(250);
-/// A bucket is forgotten after this many half-lives without a request, clamped to `UNUSED_AFTER`.
+/// A bucket is forgotten after this many half-lives of its use counts without a request. The time is clamped
+/// to the range `UNUSED_AFTER`.
 const UNUSED_HALF_LIVES: i64 = 5;
 const UNUSED_AFTER: (Micros, Micros) = (Micros::seconds(60), Micros::seconds(3_600));
 /// The most tenants in a replica's report. Further ones ask for too little to matter.
@@ -39,12 +45,13 @@ struct SharedBucketState {
     /// The last request cost above zero.
     usual_cost: Tokens,
     classes: Vec<ClassSample>,
+    /// The smallest floor of any request that did not fit since the last sample or report.
     kept_back: Option<Tokens>,
     /// On a replica: the counts for its next report.
     unreported: BTreeMap<Sharer, RequestCosts>,
     /// Whether a request has come since the tenants were last ranked.
     is_unranked: bool,
-    /// On a member: its last summary, and when it was made.
+    /// On a member: the last computed breakdown of demand by tenant, the totals, and when they were computed.
     summary: Option<(Arc<[DemandMixPart]>, Arc<Totals>, Micros)>,
 }
 
@@ -53,7 +60,8 @@ struct SharedBucketState {
 pub struct LastKnownParts {
     /// The capacity in the store's last answer.
     pub cap: Option<Tokens>,
-    /// The region's leased burst as the pool counts it, and the part of the pool that no region holds.
+    /// The burst that the region has leased, according to the pool, and the part of the pool that no region
+    /// has leased.
     pub pool: Option<(Tokens, Unleased)>,
 }
 
@@ -91,7 +99,7 @@ impl SharedBucket {
         now > lock(&self.state).used_at + after.clamp(UNUSED_AFTER.0, UNUSED_AFTER.1)
     }
 
-    /// Runs `change`, which may add tenants, and keeps the table within its room.
+    /// Runs `change`, which may add tenants, and then evicts tenants if they exceed the memory limit.
     fn update<T>(&self, change: impl FnOnce(&mut SharedBucketState, Micros) -> T) -> T {
         let (mut state, now) = (lock(&self.state), clock::now());
         let (before, result) = (state.tenants.len(), change(&mut state, now));
@@ -111,8 +119,8 @@ impl SharedBucket {
         self.update(|state, now| state.tenants.take((sharer, name), tokens, now))
     }
 
-    /// Like [`Self::take`], for a request that is about to be judged. Also returns the threshold for its
-    /// tenant.
+    /// Like [`Self::take`], for a request that is about to be decided. Also returns the bucket level below
+    /// which this tenant is denied during an overload.
     pub(crate) fn take_with_threshold(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
@@ -123,8 +131,8 @@ impl SharedBucket {
         })
     }
 
-    /// Counts a request of this daemon. A replica keeps it for its next report too. Returns whether it is the
-    /// first since [`Self::rank`].
+    /// Counts a request of this daemon. A replica also keeps the counts for its next report. Returns whether
+    /// this is the first request since [`Self::rank`].
     pub(crate) fn count(
         &self,
         (sharer, name): (Sharer, &Arc<str>),
@@ -158,7 +166,8 @@ impl SharedBucket {
         lock(&self.state).usual_cost
     }
 
-    /// Notes the store's answer: its capacity, and what the request had to leave if it did not fit.
+    /// Notes the bucket's capacity from the store's answer, and the request's floor if the request did not
+    /// fit.
     pub(crate) fn note_answer(&self, cap: Option<Tokens>, kept_back: Option<Tokens>) {
         let mut state = lock(&self.state);
         state.last_known_parts.cap = cap.or(state.last_known_parts.cap);
@@ -209,7 +218,7 @@ impl SharedBucket {
         lock(&self.state).summary(true, daemons).1
     }
 
-    /// On a replica: takes on its member's [`Self::totals`].
+    /// On a replica: adopts the tenants' demand from its member's [`Self::totals`].
     pub fn set_totals(&self, totals: &Totals, daemons: usize) {
         lock(&self.state).tenants.follow(totals, daemons, clock::now());
     }

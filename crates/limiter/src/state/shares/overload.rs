@@ -1,15 +1,18 @@
-//! Finds the tenants that want more than their part, and the costs that they must leave room for.
+//! Keeps `fair_by` fair when requests differ in cost. A priority class is *overloaded* while its requests are
+//! being denied, and a tenant is *greedy* if it asks for more than an equal share.
 //!
-//! A floor ranks requests fairly only if they cost the same, since a cheap request fits earlier. So while a
-//! class is being denied, its greedy tenants and all classes that yield to it [pass only above one
-//! threshold](quorate_quota::policy::Floor::above), whatever they cost.
+//! A request's *floor* is the tokens that it must leave in the bucket for other priority classes and tenants.
+//!
+//! Floors alone are fair only if all requests cost the same, since a cheap request fits earlier. So while a
+//! class is overloaded, its greedy tenants and all classes that yield to it [pass only above one bucket
+//! level](quorate_quota::policy::Floor::above), whatever they cost.
 
 use quorate_quota::amount::Tokens;
 use quorate_quota::policy::Class;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// An overload ends once less than this part of its class's demand is denied.
+/// An overload ends once less than this fraction of its class's demand is denied.
 const DENIED_MIN: f64 = 0.01;
 
 /// What one tenant has lately asked for and got.
@@ -21,14 +24,14 @@ pub(super) struct TenantDemand {
     pub largest: Tokens,
 }
 
-/// The overloaded classes of one bucket in a region. A class without an entry need leave nothing for larger
-/// costs.
+/// The overloaded priority classes of one bucket in a region. Requests of a class that is not listed need not
+/// leave room for larger requests.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Overloads(BTreeMap<Class, Overload>);
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Overload {
-    /// The recent demand from which a tenant counts as *greedy*: it wants more than an equal part.
+    /// A tenant whose recent demand is at least this counts as *greedy*: it wants more than an equal share.
     greedy_from: Tokens,
     /// The largest cost of a greedy tenant, in the class or in one that it yields to.
     greedy_cost: Tokens,
@@ -38,8 +41,8 @@ struct Overload {
 
 impl Overloads {
     /// The bucket level below which a tenant of this `class` is denied, if it has lately `asked` for this
-    /// much. Any greedy tenant's request that passes at this level leaves enough for a request of a tenant
-    /// that is not greedy.
+    /// much. Zero unless the tenant is greedy. The level is so high that a greedy tenant's request leaves
+    /// enough for a request of any tenant that is not greedy.
     pub(super) fn threshold_for(&self, class: Class, asked: f64) -> Tokens {
         let overload = self.0.get(&class).filter(|of| asked >= of.greedy_from.0 as f64);
         overload.map_or(Tokens::ZERO, |of| of.greedy_cost + of.modest_cost)
@@ -73,8 +76,8 @@ impl Overloads {
     }
 }
 
-/// The max-min fair share: what each greedy tenant gets if all that is `denied` is taken from those who ask
-/// for most. `tenants` is sorted with those first.
+/// The max-min fair share: what each greedy tenant gets if the `denied` tokens are all taken from the tenants
+/// that ask for most. `tenants` is sorted by demand, the largest first.
 fn equal_part(tenants: &[TenantDemand], denied: f64) -> f64 {
     let (mut asked, mut part) = (0.0, 0.0);
     for (tenant, count) in tenants.iter().zip(1..) {

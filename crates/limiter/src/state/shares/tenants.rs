@@ -1,4 +1,8 @@
-//! What each tenant of one bucket has lately taken and asked for. All counts fade exponentially.
+//! What each tenant of one shared bucket has lately taken (its *use*) and asked for (its *demand*). All
+//! counts decay exponentially.
+//!
+//! A *shared bucket* is one that priority classes (`yield`) or tenants (`fair_by`) compete for. The *member*
+//! is the region's Raft node, and *replicas* are the region's other daemons.
 //!
 //! A daemon sees only its own part of a tenant's requests. So it multiplies what the tenant has taken here by
 //! its *spread*: what the tenant asks for in all daemons and regions, divided by what it asks for here. That
@@ -12,32 +16,36 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most tenants of one bucket. Beyond that, the half that asks for least is forgotten, which costs those
-/// tenants nothing.
+/// The most tenants that are tracked for one bucket. Beyond that, the half with the least demand is
+/// forgotten, which does those tenants no harm.
 const TENANTS_MAX: usize = 8_192;
 /// The most tenants of one bucket while the daemon's table of shared buckets is full.
 const TENANTS_IF_FULL: usize = 16;
 /// The most tenants in [`Totals`].
 const TOTALS_MAX: usize = 64;
-/// The most tenants that a demand mix lists by name. `GROUPS_MAX` is the most groups of other tenants. Both
-/// are divided among the classes.
+/// The most tenants that are listed individually when a bucket's demand is reported to the pool. The others
+/// are combined into at most `GROUPS_MAX` groups. Both limits are divided among the priority classes.
 const NAMED_MAX: usize = 32;
 const GROUPS_MAX: usize = 18;
-/// Each group's tenants ask for this many times less than those of the group before it.
+/// Tenants that are not listed individually are grouped by demand. Each group's tenants ask for this many
+/// times less than those of the group before it.
 const GROUP_STEP: f64 = 3.0;
-/// The half-life of demand is this many times that of use, clamped to `DEMAND_HALF_LIFE`.
+/// Demand decays this many times more slowly than use. Its half-life is clamped to the range
+/// `DEMAND_HALF_LIFE`.
 const DEMAND_SLOWER: i64 = 4;
 const DEMAND_HALF_LIFE: (Micros, Micros) = (Micros::millis(1_400), Micros::seconds(20));
-/// A tenant is forgotten after this many half-lives of its use and of its demand.
+/// A tenant is forgotten after this many half-lives without a request. The longer half-life counts, that of
+/// use or that of demand.
 const FORGOTTEN_AFTER: i64 = 12;
 
-/// The costs of some requests.
+/// The summed costs of a tenant's requests: all that it asked for, and what was admitted.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct RequestCosts {
     pub asked: Tokens,
     /// The largest cost of one request in `asked`.
     pub largest: Tokens,
     pub admitted: Tokens,
+    /// The cost of the requests that were denied to leave tokens for other classes or tenants.
     pub yielded: Tokens,
 }
 
@@ -71,6 +79,7 @@ pub(super) struct TenantTable {
     /// The spread (total demand divided by the demand in this daemon) of the tenants that [`Totals`] does not
     /// name.
     usual_spread: f64,
+    /// For some tenants: the fraction of their demand that is in this region.
     parts_here: BTreeMap<Sharer, Fraction>,
     /// The overloaded classes, and the time until which that holds. It expires because only requests renew
     /// it.
@@ -80,14 +89,16 @@ pub(super) struct TenantTable {
 #[derive(Debug, Default)]
 struct TenantCounts {
     name: Arc<str>,
-    /// The time of the counts.
+    /// The time up to which the counts have been decayed.
     at: Micros,
+    /// The tenant's recent use through this daemon. `asked_here` is its recent demand in this daemon.
     taken_here: f64,
     asked_here: f64,
     /// The tenant's recent demand. On a member, `asked`, `admitted` and `yielded` include its replicas.
     asked: f64,
     admitted: f64,
     yielded: f64,
+    /// The tenant's demand in all daemons and regions, divided by `asked_here`.
     spread: Option<f64>,
     /// The tenant's largest cost, and when it was last seen.
     largest: (Tokens, Micros),
@@ -140,7 +151,8 @@ impl TenantTable {
         tenant
     }
 
-    /// See [`SharedBucket::take`](super::SharedBucket::take).
+    /// Adds `tokens` to the tenant's use, and returns its earlier use in all daemons and regions. See
+    /// [`SharedBucket::take`](super::SharedBucket::take).
     pub(super) fn take(&mut self, named_sharer: (Sharer, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
         let usual_spread = self.usual_spread;
         let tenant = self.current(named_sharer, now);
@@ -167,12 +179,13 @@ impl TenantTable {
         tenant.asked_here += if is_here { counts.asked.0 as f64 } else { 0.0 };
     }
 
-    /// For how long a tenant's last request counts.
+    /// How long a tenant is remembered after its last request.
     fn lifetime(&self) -> Micros {
         self.half_lives.0.max(self.half_lives.1).mul_div(FORGOTTEN_AFTER, 1)
     }
 
-    /// See [`Overloads::threshold_for`]. Call this just after [`Self::take`].
+    /// The bucket level below which this tenant is denied during an overload: see
+    /// [`Overloads::threshold_for`]. Call this just after [`Self::take`].
     pub(super) fn threshold_for(&self, sharer: Sharer, now: Micros) -> Tokens {
         self.overloads(now).map_or(Tokens::ZERO, |of| of.threshold_for(sharer.class, self.asked(sharer)))
     }
