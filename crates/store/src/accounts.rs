@@ -1,4 +1,5 @@
-//! A local record of `split` quotas, which lets them survive a loss of the store's data almost intact.
+//! A record on the daemon's disk of `split` quotas (those with a fixed share for each region), which lets
+//! them survive a loss of the store's data almost intact.
 //!
 //! A quota's bucket never refills, so a store that has lost it cannot tell how much is left. The region
 //! therefore *opens* its share to the store in small steps, and keeps an account of each bucket in its data

@@ -1,4 +1,4 @@
-//! Dispatch to the store that a region is configured with.
+//! Dispatches each call to the store of buckets that a region is configured with: memory or Redis.
 
 use super::accounts::Accounts;
 use super::interface::{RegionStore, Store, StoreError};
@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// One of the two stores.
+/// A region's store of buckets: memory or Redis.
 #[derive(Clone)]
 pub enum AnyStore {
     /// Buckets in this process.
@@ -45,8 +45,8 @@ impl AnyStore {
         }
     }
 
-    /// Estimates the time until a store with so many keys holds less than `most`. `Micros::MAX` means never.
-    /// A window's usage is final about `final_after` its end.
+    /// Estimates how long it takes until a store with `stored` keys has fewer than `most`. `Micros::MAX`
+    /// means never. A window's usage counts can be dropped about `final_after` after its end.
     pub async fn time_for_room(&self, (stored, most): (u64, u64), final_after: Micros) -> Option<Micros> {
         let sample = match self {
             Self::Memory(store) => store.sample_lifetimes(),
@@ -61,7 +61,8 @@ impl AnyStore {
         }
     }
 
-    /// Starts keeping [accounts](super::accounts) in `dir`.
+    /// Starts keeping [accounts](super::accounts) in `dir`. They let `split` quotas survive a loss of the
+    /// store's data.
     pub fn open_accounts(&self, dir: &Path) {
         let accounts = Accounts::open(dir);
         match self {

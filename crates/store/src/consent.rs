@@ -1,13 +1,16 @@
-//! Keeps a member from starting a new dataset while its standby may continue the old dataset.
+//! Keeps a region's main daemon (its *member*) from starting over with empty data while its standby may go on
+//! with the old data.
 //!
-//! The member may have reached a new primary, and the standby only the replaced one. So the member first
-//! withdraws, through the Raft log, its offer that lets the standby take over. The lease loop then consents.
+//! A *standby* is a daemon that takes the region over if the member fails. After a failover of Redis, the
+//! member may have reached the new primary, and the standby only the replaced one. So the member first
+//! withdraws, through the Raft log, the standby's permission to take over (its *offer*). The lease loop then
+//! *consents* to the new data.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// The member's permission to start a new dataset. The store's control task waits for it, and the lease loop
-/// gives it.
+/// The member's permission to start over with empty data. The store's control task waits for it, and the
+/// lease loop gives it.
 #[derive(Debug, Default)]
 pub struct Consent {
     state: Mutex<ConsentState>,
@@ -19,16 +22,18 @@ struct ConsentState {
     is_required: bool,
     is_awaited: bool,
     is_given: bool,
-    /// How many sessions have begun. A ticket is valid only while this stays the same.
+    /// How many times the daemon has attached to the store. A [`ConsentTicket`] is valid only while this
+    /// stays the same.
     attachments: u64,
 }
 
-/// Identifies one wait for consent. The ticket is void once the next session begins, since the member may
-/// then make its standby a new offer.
+/// Identifies one wait for consent. The ticket is void once the daemon next attaches to the store, since it
+/// may then allow its standby to take over again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsentTicket(u64);
 
 impl Consent {
+    /// Sets whether the store needs consent to start with empty data.
     pub fn require(&self, is_required: bool) {
         self.state().is_required = is_required;
     }
@@ -44,7 +49,7 @@ impl Consent {
         !state.is_required || state.is_given
     }
 
-    /// Notes that the store has no valid data, and may not start any.
+    /// Notes that the store has no valid data, and waits for consent to start with empty data.
     pub fn wait(&self) {
         self.state().is_awaited = true;
     }
@@ -66,6 +71,7 @@ impl Consent {
         (state.is_awaited && !state.is_given).then_some(ConsentTicket(state.attachments))
     }
 
+    /// Gives consent, unless the `ticket` has become void.
     pub fn give(&self, ticket: ConsentTicket) {
         let mut state = self.state();
         if ticket == ConsentTicket(state.attachments) {

@@ -1,5 +1,5 @@
-//! A file in the data folder for usage that the store or the log cannot take yet. The file exists only while
-//! there is such usage.
+//! A file in the daemon's data folder, for billable usage that Redis or the Raft log cannot take yet. The
+//! file exists only while there is such usage.
 //!
 //! It holds a checksum, [`FORMAT`] and one value. A change replaces it whole, so a crash or a full disk
 //! leaves its former content.
@@ -25,13 +25,13 @@ pub enum Content<T> {
 }
 
 impl Content<Vec<u8>> {
-    /// The encoded `value`.
+    /// The file content that holds `value`, serialized.
     pub fn of(value: &impl Serialize) -> Self {
         postcard::to_extend(value, vec![FORMAT]).map_or(Self::Empty, Self::Value)
     }
 }
 
-/// The outcome of a write.
+/// Whether a write has reached the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Written {
     /// The content would survive a power failure.

@@ -1,9 +1,13 @@
-//! The rules by which a member decides whether a Redis belongs to it or to another installation.
+//! The rules by which a region's main daemon (its *member*) decides whether a Redis belongs to it or to
+//! another installation.
 //!
-//! An *installation* is a region's data folder with the members that run on it. Peers would refuse an empty
-//! or an old folder, but a single region has no peers. So its member keeps a [`Record`] in Redis, and
-//! compares that with its [`Folder`] before it opens a session. This file has the rules, and
+//! An *installation* is a region's data folder with the members that run on it. Other regions would refuse a
+//! member whose folder is empty or old, but a single region has no peers. So its member keeps a [`Record`] in
+//! Redis, and compares that with its [`Folder`] before it uses Redis. This file has the rules, and
 //! `redis::installation` the calls.
+//!
+//! A *dataset* is the store's data since it was last empty, and a *session* is one daemon's exclusive use of
+//! it. "The log" is the Raft log in the data folder.
 
 mod check;
 
@@ -13,11 +17,11 @@ use super::contender::{Contender, TAKEOVER_AFTER};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// The silence after which a daemon counts as stopped if it most likely ran on this very folder: one missed
-/// heartbeat.
+/// How long the last daemon must be silent to count as stopped, if it most likely ran on this same data
+/// folder: one missed heartbeat.
 const OWN_SILENT_AFTER: Micros = Micros::millis(1_500);
 
-/// A data folder, and where it is in use.
+/// Identifies a data folder, and the host and path where it is in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Installation {
@@ -47,14 +51,15 @@ pub enum Phase {
 #[serde(default)]
 pub struct Condition {
     pub phase: Phase,
-    /// A commit index that the folder holds after any crash.
+    /// A Raft commit index that the data folder has synced to disk, and so holds after any crash.
     pub commit: u64,
     pub has_customers_or_usage: bool,
-    /// The end of the last gap in usage that the log knows, in cluster time.
+    /// The end of the last gap (a span of time whose billable usage may be incomplete) that the Raft log
+    /// records, in cluster time.
     pub last_gap: Micros,
-    /// Usage is missing, and the log does not know that yet.
+    /// Some billable usage was lost, and the Raft log does not record that gap yet.
     pub has_unlogged_gap: bool,
-    /// What the log says of the data in Redis. `None` in a record of 0.6.0.
+    /// What the Raft log says of the data in Redis. `None` in a record written by release 0.6.0.
     pub log: Option<LoggedData>,
 }
 
@@ -64,7 +69,7 @@ pub struct Condition {
 pub struct LoggedData {
     /// The dataset that the log names as the region's current one.
     pub dataset_id: Option<u64>,
-    /// How many of the region's sessions have joined the log, including those before a restore.
+    /// How many of the region's sessions the Raft log has recorded, including those before a restore.
     pub sessions: u32,
 }
 
@@ -74,17 +79,19 @@ pub struct LoggedData {
 pub struct Record {
     pub installation: Installation,
     pub condition: Condition,
-    /// The session that wrote the record. A standby, or a daemon of 0.5.0, opens a session without updating
-    /// it.
+    /// The session that wrote the record. A standby daemon, or one of release 0.5.0, opens a session without
+    /// updating the record.
     pub session: u64,
+    /// When this installation first claimed the Redis.
     #[serde(rename = "claimed_at")]
     pub owned_since: Micros,
     pub written_at: Micros,
-    /// The installation whose record this one has replaced.
+    /// The id of the installation whose record this record has overwritten.
     pub replaces: Option<u64>,
 }
 
-/// How the data folder came about. It becomes `Established` once a Redis has confirmed it.
+/// How the data folder was created. This becomes `Established` once the folder has passed the ownership check
+/// of a Redis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
@@ -98,7 +105,7 @@ pub enum Origin {
     Established,
 }
 
-/// Which stopped installations the operator allows this member to take a Redis from.
+/// The stopped installations whose Redis the operator allows this member to take over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MayReplace {
     #[default]
@@ -107,42 +114,46 @@ pub enum MayReplace {
     Any,
 }
 
-/// Another installation's record, which this installation has overwritten. A Redis that restarts from an old
-/// dump brings it back.
+/// Identifies another installation's record that this installation has overwritten. A Redis that restarts
+/// from an old dump may bring that record back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
     pub id: u64,
     pub written_at: Micros,
 }
 
-/// What a member knows of its data folder.
+/// What a member knows of its own data folder, to compare with the record in Redis.
 #[derive(Clone, Debug, Default)]
 pub struct Folder {
     pub installation: Installation,
     pub origin: Origin,
-    /// The folder's commit index, without the entries added since Redis last confirmed the folder.
+    /// The folder's Raft commit index, not counting log entries added since the folder last passed the
+    /// ownership check.
     pub commit: u64,
-    /// The last session that had joined the folder's log when this daemon started.
+    /// The last session that the folder's Raft log had recorded when this daemon started.
     pub session: u64,
     /// What the folder's log now says of the data in Redis.
     pub log: LoggedData,
+    /// The records of other installations that this one has overwritten.
     pub replaced: Vec<Replaced>,
     pub may_replace: MayReplace,
-    /// What an earlier check found in Redis and saw stay unchanged. If Redis still has the same, its daemon
-    /// has stopped, and no further wait is needed.
+    /// The traces of an earlier daemon that a previous check has watched and found unchanged. If Redis still
+    /// has the same traces, that daemon has stopped, and no further wait is needed.
     pub silent: Option<Traces>,
-    /// When this daemon last wrote its record. `None` until Redis has confirmed the folder.
+    /// When this daemon last wrote its record to Redis. `None` until the folder has passed the ownership
+    /// check.
     pub last_written_at: Option<Micros>,
 }
 
-/// What earlier daemons have left in Redis. A running daemon changes these traces every second.
+/// What earlier daemons have left in Redis: the installation's record and the last session. A running daemon
+/// changes these every second.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traces {
     pub(super) record: Option<Record>,
     pub(super) session: Option<LastSession>,
 }
 
-/// The last session on Redis, as read from the meta key.
+/// The last session on Redis, as read from the key that records the buckets' owner (the meta key).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LastSession {
     pub(super) nonce: u64,
@@ -156,7 +167,7 @@ pub(super) struct LastSession {
 pub enum InstallationConflict {
     /// Another installation, or the original of this folder, is running.
     InUse,
-    /// Another installation had customers or usage.
+    /// Redis belongs to another installation, which had customers or billable usage.
     HadCustomersOrUsage,
     /// The folder is an old copy: Redis has recorded a higher commit index for this installation.
     OldCopy,
@@ -165,10 +176,11 @@ pub enum InstallationConflict {
 /// Why a member was refused its Redis, and who owns it. Data folders store this type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstallationRefusal {
+    /// Why the member was refused.
     pub objection: InstallationConflict,
     /// The installation that owns Redis. If it has left no record, its dataset's id stands in for its own.
     pub owner: Installation,
-    /// The installation whose place the owner has taken.
+    /// The id of the installation whose record the owner has overwritten.
     pub owner_replaces: Option<u64>,
 }
 
@@ -185,7 +197,8 @@ pub enum InstallationBasis {
     NothingToLose,
     /// The operator allows the member to replace the other installation.
     Allowed,
-    /// The other installation merely got to an empty Redis first, or its record is from an old dump.
+    /// The other installation only reached an empty Redis first, or its record has come back with an old
+    /// dump.
     Reclaimed,
 }
 
@@ -204,7 +217,7 @@ pub enum CheckProgress {
 }
 
 impl Traces {
-    /// The record of the daemon that had the last session.
+    /// The installation's record, unless a later session has begun without updating it.
     fn current_record(&self) -> Option<&Record> {
         self.record.as_ref().filter(|record| self.session.is_none_or(|last| last.nonce == record.session))
     }
@@ -236,8 +249,8 @@ impl MayReplace {
 }
 
 impl InstallationRefusal {
-    /// Whether the owner has taken the place of this `installation`, as its copy or its successor. Otherwise
-    /// it may only have found Redis empty.
+    /// Whether the owner of Redis is a copy or a successor of this `installation`. If not, the owner may just
+    /// have found Redis empty.
     #[must_use]
     pub fn has_superseded(&self, installation: &Installation) -> bool {
         self.owner.id == installation.id
@@ -256,8 +269,8 @@ impl Folder {
         traces.session.is_some_and(|last| Some(last.dataset_id) == self.log.dataset_id)
     }
 
-    /// Whether a member on this folder had the last session, and wrote no record of it. A release up to
-    /// 0.5.0 leaves the record of an earlier daemon, which says nothing about this folder.
+    /// Whether the record in Redis is obsolete, because a member on this folder had a later session and wrote
+    /// no record. Releases up to 0.5.0 write none, and leave an earlier daemon's record in place.
     fn has_outlived_record(&self, traces: &Traces) -> bool {
         let is_own = |last: LastSession| last.nonce == self.session && !Contender::of(last.nonce).standby;
         self.last_written_at.is_none()
@@ -265,8 +278,9 @@ impl Folder {
             && traces.session.is_some_and(is_own)
     }
 
-    /// Whether the `other` installation took an empty Redis while this daemon was reconnecting to it. That
-    /// does not apply to a successor, which has a higher node id or names this installation as replaced.
+    /// Whether the `other` installation claimed an empty Redis while this daemon was reconnecting to it.
+    /// False if `other` is a successor: one with a higher node id, or one that names this installation as
+    /// replaced.
     fn was_overtaken_by(&self, other: &Record) -> bool {
         self.last_written_at.is_some_and(|at| at < other.owned_since)
             && other.replaces != Some(self.installation.id)
@@ -317,7 +331,7 @@ impl Folder {
                 .iter()
                 .any(|old| old.id == other.installation.id && other.written_at <= old.written_at)
         };
-        // An established folder may have started a new dataset that its log has not heard of.
+        // A folder that has used Redis before may have started a dataset that its Raft log does not name yet.
         let is_own_data =
             traces.session.is_none() || self.origin == Origin::Established || self.knows_data(traces);
         let is_added_again = self.origin == Origin::Joined && self.installation.node > traces.owner().node;
@@ -350,15 +364,15 @@ impl Folder {
         }
     }
 
-    /// Whether the dataset in Redis is older than the one that the log names, as after a start on another
-    /// Redis. The log has already settled the older dataset's spending, and would count it twice. A dataset
-    /// that the log has yet to name is newer.
+    /// Whether the dataset in Redis is older than the one that the Raft log names, as after the member has
+    /// run on another Redis. The log has already accounted for the older dataset's spending, and would count
+    /// it twice. A dataset that the log has yet to name is newer.
     fn has_left_data(&self, traces: &Traces) -> bool {
         let Some(last) = traces.session else { return false };
         if self.log.dataset_id.is_none() || self.knows_data(traces) {
             return false;
         }
-        // A record without a session was written before its daemon had judged the data.
+        // A record with session 0 was written before its daemon had decided whether to keep the data.
         match traces
             .record
             .as_ref()
@@ -366,7 +380,8 @@ impl Folder {
             .and_then(|record| record.condition.log)
         {
             Some(then) => then.dataset_id != self.log.dataset_id && then.sessions <= self.log.sessions,
-            // A snapshot may be older than any data, and a standby starts data that its member's log lacks.
+            // A restored snapshot may be older than any data, and a standby may start a dataset that the
+            // member's log does not name.
             None => {
                 self.origin == Origin::Established
                     && !(traces.record.is_none() && Contender::of(last.nonce).standby)
@@ -374,8 +389,8 @@ impl Folder {
         }
     }
 
-    /// Whether the data in Redis must count as lost. Another installation's counts must not get into this
-    /// log, but a container that starts with an empty folder each time keeps its buckets.
+    /// Whether the data in Redis must count as lost, so that another installation's usage counts do not get
+    /// into this Raft log. A container that starts with an empty folder each time still keeps its buckets.
     pub(super) fn discards_data(&self, basis: InstallationBasis, traces: &Traces) -> bool {
         match basis {
             InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor => {
@@ -388,6 +403,7 @@ impl Folder {
 }
 
 impl Record {
+    /// What to remember of this record once it is overwritten.
     #[must_use]
     pub fn as_replaced(&self) -> Replaced {
         Replaced { id: self.installation.id, written_at: self.written_at }

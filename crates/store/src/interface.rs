@@ -1,4 +1,9 @@
-//! The traits that a store implements, and their error.
+//! The traits that a region's store of buckets implements, and their error.
+//!
+//! A *dataset* is the store's data since it was last empty, and a *session* is one daemon's exclusive use of
+//! it. A *usage count* is the total that one bucket has been charged in one window, for billing. The *lease
+//! loop* is the task that gets the region's leases from the pool. The region's *liveness* is the shared
+//! deadline of those leases. On a Redis Cluster, a *shard* is one of the hash slots that hold the buckets.
 
 use super::consent::Consent;
 use super::lease::{Install, Prepare, Prepared};
@@ -18,25 +23,29 @@ pub trait Store: Clone + Send + Sync + 'static {
     /// See [`StoreError`].
     fn take(&self, take: Take) -> impl Future<Output = Result<Taken, StoreError>> + Send;
 
-    /// When the buckets start to refill after the last loss of data, on the daemon's clock. It may lie ahead.
+    /// When the buckets start to refill after the last loss of data, on the daemon's clock. This time may be
+    /// in the future.
     fn emptied_at(&self) -> Option<Micros> {
         None
     }
 
-    /// The usage totals that the store returned to this daemon for a dataset, within `span` before its last
-    /// call there. `None` on a Redis Cluster, or if the daemon does not remember its calls on that dataset.
+    /// The usage totals that the store has returned to this daemon for a dataset, within `span` before the
+    /// daemon's last call on it. They help to recover usage after a loss of data.
+    ///
+    /// `None` on a Redis Cluster, or if the daemon does not remember its calls on that dataset.
     fn last_answers(&self, _dataset_id: u64, _span: Micros) -> Option<Answers> {
         None
     }
 
-    /// Returns the number of keys in the store, excluding receipts, and whether it holds each of `buckets`.
+    /// Returns the number of keys in the store, excluding those for idempotency ids, and whether it holds
+    /// each of `buckets`.
     fn contains(
         &self,
         buckets: Vec<BucketId>,
     ) -> impl Future<Output = Result<(u64, Vec<bool>), StoreError>> + Send;
 
-    /// Reads buckets and shrinks their leases. The returned store time precedes the lease requests, so leases
-    /// may count from it.
+    /// Reads buckets and shrinks their leases, before the region asks the pool for new leases. Also returns
+    /// the store's time, from which the new leases may count, since it precedes the request for them.
     fn prepare(
         &self,
         prepares: Vec<Prepare>,
@@ -52,12 +61,12 @@ pub trait RegionStore: Store {
     /// The current session, or the reason why there is none.
     fn session(&self) -> watch::Receiver<SessionState>;
 
-    /// A handle that prepares and installs only while `session` is current. Otherwise it could install a
-    /// lease that a later session has already returned.
+    /// A handle whose `prepare` and `install` work only while `session` is current. An unrestricted handle
+    /// could install a lease that a later session has already returned.
     #[must_use]
     fn only_in(&self, session: Session) -> Self;
 
-    /// What the store assumes about absent buckets.
+    /// When the store's data began, and whether absent buckets count as full.
     fn dataset_origin(&self) -> DatasetOrigin;
 
     /// Declares absent buckets full, because the region has joined the cluster for the first time and has
@@ -68,10 +77,11 @@ pub trait RegionStore: Store {
     /// [`StoreError`].
     fn mark_full(&self, session: Session) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Checks that every available shard accepts writes and has every answered call. If `liveness` is given,
-    /// it replaces the stored one, even a later one. The liveness is lost whenever the buckets are.
+    /// Renews the region's liveness (the deadline of its leases), and checks that every available shard
+    /// accepts writes and has lost no answered call.
     ///
-    /// Returns a store time that has passed, so the next liveness may count from it.
+    /// If `liveness` is given, it replaces the stored one, even a later one. The liveness is lost whenever
+    /// the buckets are. Returns a store time that has passed, from which the next liveness may count.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if `session` is not current. After any error, some shards may have the new
@@ -82,19 +92,20 @@ pub trait RegionStore: Store {
         liveness: Option<Liveness>,
     ) -> impl Future<Output = Result<Micros, StoreError>> + Send;
 
-    /// Whether the bucket's shard is down while others serve. A call that names it would fail as a whole.
+    /// Whether the bucket's shard is down while other shards serve. A call that names this bucket would fail
+    /// as a whole.
     fn is_away(&self, _bucket: &BucketId) -> bool {
         false
     }
 
-    /// Takes the unreported counts that were rescued from a lost dataset's healthy shards, with that
-    /// dataset's id. Returns them only once.
+    /// After a Redis Cluster has lost data: the unreported usage counts that were read from its healthy
+    /// shards, with the lost dataset's id. Returns them only once.
     fn salvaged(&self) -> Option<(u64, Vec<StoredCount>)> {
         None
     }
 
-    /// A counter that changes whenever the daemon finds the data on another Redis process, or on a process
-    /// that had lost calls. Whatever [`Self::prolong`] has done may then be undone.
+    /// A counter that changes whenever the daemon finds its data on another Redis process, or on one that has
+    /// lost writes. The longer key lifetimes that [`Self::prolong`] has set may then be lost.
     fn generation(&self) -> u64 {
         0
     }
@@ -105,14 +116,16 @@ pub trait RegionStore: Store {
     /// Whether another server may take a primary's place.
     fn can_fail_over(&self) -> bool;
 
-    /// The consent that the store needs to start a new dataset. `None` if no other daemon can use the store.
+    /// The permission for which the store waits before it starts over with empty data. `None` if no other
+    /// daemon can use the store.
     fn consent(&self) -> Option<&Consent>;
 
-    /// See [`Accounts::coverage`](super::accounts::Accounts::coverage). `None` without accounts.
+    /// Which quota windows the accounts on disk cover: see
+    /// [`Accounts::coverage`](super::accounts::Accounts::coverage). `None` without accounts.
     fn accounts_coverage(&self) -> Option<(Micros, bool)>;
 
-    /// Replaces the note that the lease loop leaves for the region's later daemons. It is lost with the
-    /// buckets.
+    /// Stores the lease loop's note for the region's later daemons, replacing the last one. The note is lost
+    /// with the buckets.
     ///
     /// # Errors
     /// If the note may not have been written: see [`StoreError`].
@@ -120,14 +133,15 @@ pub trait RegionStore: Store {
 
     /// Returns what `write_note` last stored, or nothing.
     ///
-    /// A member that has regained the store from another daemon charges no request until it calls this. By
-    /// then it must have dropped its assumptions about absent buckets.
+    /// A daemon that has taken the store back from another daemon charges no request until it calls this. It
+    /// must first drop its assumptions about absent buckets.
     ///
     /// # Errors
     /// See [`StoreError`].
     fn read_note(&self) -> impl Future<Output = Result<Vec<u8>, StoreError>> + Send;
 
-    /// Up to about `max` counts of usage that have changed since they were last reported, oldest first.
+    /// Up to about `max` usage counts that have changed since they were last reported to the Raft log, oldest
+    /// first.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -137,8 +151,8 @@ pub trait RegionStore: Store {
         listing: Listing,
     ) -> impl Future<Output = Result<Unreported, StoreError>> + Send;
 
-    /// Searches for the counts of usage that earlier daemons have left, reported or not. By default there are
-    /// none.
+    /// Runs one step of a scan for the usage counts that earlier daemons have left, reported or not. By
+    /// default there are none.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -146,7 +160,8 @@ pub trait RegionStore: Store {
         async { Ok(CountPage::Found { counts: Vec::new(), next: None, dropped_until: Micros::ZERO }) }
     }
 
-    /// Deletes the selected counts that earlier datasets have left. By default there are none.
+    /// Deletes the usage counts of earlier datasets whose labels the filter selects. By default there are
+    /// none.
     ///
     /// # Errors
     /// See [`StoreError`]. The server must allow `SCAN`.
@@ -157,8 +172,8 @@ pub trait RegionStore: Store {
         async { Ok(()) }
     }
 
-    /// Runs one step of a scan that extends the lifetime of the token buckets that these `slowdowns` concern.
-    /// Returns the cursor for the next step, if there is one.
+    /// Runs one step of a scan that makes token buckets expire later, because these `slowdowns` have lowered
+    /// their refill rates. Returns the cursor for the next step, if there is one.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -168,7 +183,7 @@ pub trait RegionStore: Store {
         from: KeyCursor,
     ) -> impl Future<Output = Result<Option<KeyCursor>, StoreError>> + Send;
 
-    /// Sets the status of these `counts`, such as reported. Their labels may be empty.
+    /// Sets the status of these usage `counts`, such as reported. Their labels may be empty.
     ///
     /// # Errors
     /// See [`StoreError`].

@@ -1,4 +1,8 @@
-//! The two operations with which the lease loop changes a bucket's lease.
+//! The two store operations that change a bucket's lease: [`Prepare`] before the region asks the pool for a
+//! lease, and [`Install`] once the pool has granted it.
+//!
+//! A bucket's *reserve* is the part of its limit that the region may spend without a lease. An *allotment* is
+//! the lease of a quota: a number of tokens, without a rate. *Permits* are the slots of a concurrency limit.
 
 use quorate_quota::amount::{Rate, Tokens};
 use quorate_quota::bucket::{
@@ -25,17 +29,19 @@ pub struct Prepare {
 /// How much of its lease a bucket keeps in a [`Prepare`]. The rest may go back to the pool.
 #[derive(Clone, Copy, Debug)]
 pub enum KeptLease {
-    /// Part of a token bucket's lease. The rate is discounted for clock drift, like the installed rate.
+    /// Keeps this much of a token bucket's lease. The rate is discounted for clock drift, like the installed
+    /// rate.
     Lease(ShrinkTarget),
-    /// At most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the pool
-    /// counts it: see [`Bucket::shrink_allotment`].
+    /// Keeps at most `tokens` of a quota, the reserve included. `counted` is the allotment's total as the
+    /// pool counts it: see [`Bucket::shrink_allotment`].
     Allotment { tokens: Tokens, counted: Tokens },
-    /// At most `permits` leased permits, but all that callers hold. The store ignores the shape.
+    /// Keeps at most `permits` leased permits, but never gives up those that callers hold. The store ignores
+    /// [`Prepare::shape`].
     Permits { allowance: Allowance, permits: Tokens },
 }
 
 impl Prepare {
-    /// The region's allowance, if the bucket counts permits.
+    /// How many permits the region may use, if the bucket is a concurrency limit.
     #[must_use]
     pub fn allowance(&self) -> Option<Allowance> {
         match self.keep {
@@ -44,13 +50,14 @@ impl Prepare {
         }
     }
 
+    /// Whether the bucket is a concurrency limit.
     #[must_use]
     pub fn is_of_permits(&self) -> bool {
         self.allowance().is_some()
     }
 
-    /// Shrinks the lease of `bucket`, which must be advanced under [`Self::reserve`]. For permits, `in_use`
-    /// returns the permits in use and the effective allowance.
+    /// Shrinks the lease of `bucket`, which the caller must have refilled under [`Self::reserve`]. For a
+    /// concurrency limit, `in_use` returns the permits in use and how many the region may use.
     pub fn apply_to(
         &self,
         bucket: &mut Bucket,
@@ -78,7 +85,8 @@ impl Prepare {
         Prepared { level: bucket.level(), returned, burst, rate, forecast: bucket.forecast(when.now) }
     }
 
-    /// The reserve and the initial level under which a store loads the bucket. Permits have neither.
+    /// The reserve and the initial level with which a store loads the bucket. A concurrency limit has
+    /// neither.
     #[must_use]
     pub fn reserve(&self) -> (ReserveShape, AbsentBucket) {
         if self.allowance().is_some() { Default::default() } else { (self.shape, self.initial) }
@@ -88,23 +96,23 @@ impl Prepare {
 /// The answer to a [`Prepare`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prepared {
-    /// The level after shrinking.
+    /// The bucket's level after shrinking.
     pub level: Tokens,
     /// The tokens that the store has removed, so that the region may return them to the pool.
     pub returned: Tokens,
-    /// The lease's burst after shrinking. For an allotment: its total. For permits: how many the region must
-    /// report as held.
+    /// The lease's burst after shrinking. For a quota this is the allotment's total, and for a concurrency
+    /// limit the permits that the region must report as held.
     pub burst: Tokens,
     /// The lease's rate after shrinking.
     pub rate: Rate,
-    /// When a sliding limit's occupied slots free, counted from now.
+    /// For a sliding-window limit: when its used tokens become available again, counted from now.
     pub forecast: Forecast,
 }
 
-/// Puts a lease into a bucket. Idempotent by (session, seq, push).
+/// Puts a granted lease into a bucket. Repeating it with the same session, `seq` and `push` has no effect.
 ///
-/// `granted` is cumulative within a `seq`, so a second install adds nothing. The store ignores a lease older
-/// than the last one installed.
+/// The lease's `granted` tokens are cumulative within a `seq`, so a second install adds nothing. The store
+/// ignores a lease older than the last one installed.
 #[derive(Clone, Copy, Debug)]
 pub struct Install {
     pub bucket: BucketId,
@@ -114,6 +122,6 @@ pub struct Install {
     pub initial: AbsentBucket,
     /// The lease, with its rate discounted for clock drift. The store ignores one that is past its deadline.
     pub lease: Lease,
-    /// The region's allowance, if the bucket counts permits.
+    /// How many permits the region may use, if the bucket is a concurrency limit.
     pub permits: Option<Allowance>,
 }

@@ -2,7 +2,7 @@
 //!
 //! The limiter sends a [`Take`] for each request. The lease loop sends a [`Prepare`] before each lease
 //! request, and an [`Install`] for each lease that the pool grants. Leases without a deadline of their own
-//! all last as long as the region's liveness: see [`RegionStore::renew`].
+//! share one for the whole region, its *liveness*: see [`RegionStore::renew`].
 //!
 //! Times are on the *store's* clock (Redis' `TIME`) unless stated otherwise: microseconds since the Unix
 //! epoch, the same for every daemon of the region.

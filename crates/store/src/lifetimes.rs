@@ -1,21 +1,22 @@
-//! Estimates from a few random keys when a full store will have room.
+//! Estimates when a full store will have room again, from the remaining lifetimes of a few random keys.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::usage::REPORT_WITHIN;
 
-/// The keys in one sample.
+/// How many random keys are sampled for one estimate.
 pub(super) const SAMPLE_KEYS: usize = 64;
 
 /// The time until one key expires. `Micros::MAX` if it never expires.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KeyLifetime {
     pub left: Micros,
-    /// The key is a count of usage, which a full store drops once its window is final.
+    /// The key is a usage count for billing. A full store drops such a key early, once its window's usage is
+    /// final.
     pub is_count: bool,
 }
 
 /// Estimates from a `sample` of a store's `stored` keys how long it takes until fewer than `most` are left. A
-/// window is final about `final_after` after its end.
+/// usage count can be dropped about `final_after` after its window ends.
 pub(super) fn time_for_room(
     sample: &[KeyLifetime],
     (stored, most): (u64, u64),

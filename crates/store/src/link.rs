@@ -1,4 +1,11 @@
-//! What a region's member and its replicas exchange through their store. See the crate `replicas`.
+//! What the daemons of one region exchange through their store. See the crate `replicas`.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis.
+//!
+//! The member *publishes* an *edition* (a numbered version of the policies), a *bulletin* (news that changes
+//! more often) and a *gate* (which editions replicas may use, and until when). The *unbilled list* shows when
+//! each replica last had no *backlog*: usage that it has admitted but not yet charged to the store.
 
 use super::accounts::AccountedStore;
 use super::interface::{Store, StoreError};
@@ -7,17 +14,19 @@ pub use bytes::Bytes;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
-/// How long after a publication a store that can fail over admits replicas, on its own clock.
+/// How long replicas may keep spending after the member's last publication, if the store can fail over.
+/// Measured on the store's clock.
 pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
-/// How much later a new dataset starts if replicas may still use another server: [`UNATTENDED_MAX`], the
-/// drift of two clocks, and a publication in flight.
+/// How long new data waits before it starts to refill, if replicas may still be spending on a replaced
+/// server. It covers [`UNATTENDED_MAX`], the drift of two clocks, and a publication in flight.
 pub const FAILOVER_GRACE: Micros = Micros::seconds(32);
 /// The most replicas in one answer of [`ReplicaLink::absent_since`].
 pub const ABSENT_MAX: usize = 64;
-/// The time that marks a replica on the unbilled list as stopped with an empty backlog.
+/// The special time on the unbilled list for a replica that has stopped with all its usage charged.
 pub const SIGNED_OFF: Micros = Micros::ZERO;
 
-/// A store that several daemons share. Everything here belongs to one dataset, and is lost with it.
+/// A store through which a region's daemons communicate. Everything written here is lost when the store loses
+/// its data.
 ///
 /// Every call may fail: see [`StoreError`].
 pub trait ReplicaLink: Store + AccountedStore {
@@ -27,22 +36,23 @@ pub trait ReplicaLink: Store + AccountedStore {
     /// Tells the store which other daemons of the region may use it.
     fn expect_daemons(&self, other_daemons: OtherDaemons);
 
-    /// Reads the last publication, without its edition.
+    /// Reads the gate and the bulletin that the member has last published.
     fn read_publication(&self) -> impl Future<Output = Result<LastPublication, StoreError>> + Send;
 
-    /// Reads the last published edition. Empty if there is none.
+    /// Reads the last published edition of the policies. Empty if there is none.
     fn read_edition(&self) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
     /// Stores the publication and renews the replicas' gate, or removes the gate with `None`. The gate's
-    /// edition numbers never fall. Fails unless `session` is current. Returns `false` if a shard is away, and
-    /// so keeps its former gate.
+    /// edition numbers never fall. Fails unless `session` is current. Returns `false` if a shard of a Redis
+    /// Cluster is down, and so keeps its former gate.
     fn publish(
         &self,
         session: Session,
         publication: Option<Publication>,
     ) -> impl Future<Output = Result<bool, StoreError>> + Send;
 
-    /// Stores a piece of the customers; an empty `content` removes it. Fails unless `session` is current.
+    /// Stores one part of the customer table for replicas; an empty `content` removes it. Fails unless
+    /// `session` is current.
     fn write_customers_part(
         &self,
         session: Session,
@@ -50,14 +60,15 @@ pub trait ReplicaLink: Store + AccountedStore {
         content: Bytes,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Reads what [`Self::write_customers_part`] stored, perhaps for an earlier dataset. Empty if there is
-    /// nothing.
+    /// Reads what [`Self::write_customers_part`] stored, perhaps before the last loss of data. Empty if there
+    /// is nothing.
     fn read_customers_part(
         &self,
         part: CustomersPart,
     ) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
-    /// Stores how much of a `split` quota the member has opened.
+    /// Tells replicas how many tokens of a `split` quota's bucket the member has released for spending.
+    /// `opened` is the bucket's encoded account.
     fn write_opened(
         &self,
         bucket: BucketId,
@@ -65,13 +76,13 @@ pub trait ReplicaLink: Store + AccountedStore {
         ttl: Micros,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Reads what [`Self::write_opened`] stored. Empty if there is nothing.
+    /// Reads the bucket's encoded account, as [`Self::write_opened`] stored it. Empty if there is none.
     fn read_opened(&self, bucket: BucketId) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
     /// Delivers a message at most once. The store drops messages that nobody collects.
     fn send(&self, to: Mailbox, message: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Notes on the unbilled list that a replica's backlog was empty `at` this time. `None` removes the
+    /// Notes on the unbilled list that a replica had no uncharged usage `at` this time. `None` removes the
     /// replica from the list. A removal and [`SIGNED_OFF`] survive a failover.
     fn note_unbilled(
         &self,
@@ -79,26 +90,27 @@ pub trait ReplicaLink: Store + AccountedStore {
         at: Option<Micros>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Lists up to [`ABSENT_MAX`] replicas whose entry on the unbilled list is no later than `time`, each
-    /// with the time of its entry.
+    /// Lists up to [`ABSENT_MAX`] replicas whose time on the unbilled list is no later than `time`, each with
+    /// its time.
     fn absent_since(
         &self,
         time: Micros,
     ) -> impl Future<Output = Result<Vec<(u64, Micros)>, StoreError>> + Send;
 
-    /// Waits for messages. Returns none after a few seconds.
+    /// Waits for messages to this `mailbox`. Returns an empty list if none arrives within a few seconds.
     fn receive(&self, mailbox: Mailbox) -> impl Future<Output = Result<Vec<Bytes>, StoreError>> + Send;
 }
 
-/// Which other daemons may use the store. That matters when a new dataset starts on a store that can fail
-/// over.
+/// Which other daemons of the region may use the store. After a failover that loses data, they may still be
+/// spending on the replaced server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OtherDaemons {
     #[default]
     None,
-    /// Replicas may be spending, so a new dataset starts [`FAILOVER_GRACE`] late.
+    /// Replicas may be spending, so new data starts to refill [`FAILOVER_GRACE`] late.
     Replicas,
-    /// A standby may keep replicas spending, so a new dataset also needs [consent](super::Consent).
+    /// A standby daemon may take over and keep replicas spending, so new data also needs
+    /// [consent](super::Consent).
     Standby,
 }
 
@@ -135,8 +147,8 @@ impl SharedClock {
     }
 }
 
-/// The condition under which the store runs a replica's [`Take`](super::Take). It outlives the member's
-/// session.
+/// Says which editions of the policies a replica's [`Take`](super::Take) may follow, and until when. The gate
+/// stays in the store when the member stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaGate {
     /// The number of the oldest edition that replicas may use.
@@ -164,11 +176,12 @@ pub struct Publication {
     pub oldest: u64,
     /// See [`ReplicaGate::newest`].
     pub newest: u64,
-    /// The edition with the number `newest`, unless the store has it already.
+    /// The encoded policies of the edition `newest`. `None` if the store has them already.
     pub edition: Option<Bytes>,
     /// The news for replicas that changes more often than the edition. The store does not decode it.
     pub bulletin: Bytes,
-    /// How long a store that can fail over admits replicas; at most [`UNATTENDED_MAX`].
+    /// How long replicas may spend after this publication, if the store can fail over. At most
+    /// [`UNATTENDED_MAX`].
     pub lasts: Micros,
 }
 

@@ -1,6 +1,7 @@
 //! The embedded store: buckets in this process, behind sharded locks.
 //!
-//! Nothing outlives the process, so each start is a new session without data.
+//! Nothing outlives the process, so each start begins without data. Besides token buckets, the store holds
+//! the *counts* of *counted limits*: sliding-window counters and logs, and concurrency limits (*permits*).
 
 use super::accounts::{self, AccountedStore, Accounts, Dataset};
 use super::interface::{Store, StoreError};
@@ -32,7 +33,7 @@ pub const BUCKET_BYTES: usize = 160;
 /// The most buckets in the store. Requests for further ones find it unavailable, because evicting a bucket in
 /// use would hand out its tokens twice.
 pub const BUCKETS_MAX: usize = 1 << 22;
-/// This many log entries or permit handles take about as much memory as a bucket.
+/// This many entries of sliding-window logs or concurrency limits take about as much memory as one bucket.
 const ENTRIES_PER_BUCKET: usize = 4;
 /// How many buckets a shard checks for expiry before each use of one.
 const SWEEP_STEP: usize = 2;
@@ -61,11 +62,13 @@ struct MemoryState {
 #[derive(Default)]
 struct MemoryShard {
     buckets: BucketMap<Bucket>,
-    /// Counted limits, each with its span, which the sweep needs.
+    /// The state of each counted limit, with the length of its window, from which its expiry follows.
     counts: BucketMap<(CountState, Micros)>,
-    /// The total number of entries in `buckets` and `counts`.
+    /// The total number of sliding-window log entries and permit handles in `buckets` and `counts`, to
+    /// estimate their memory.
     entries: usize,
-    /// One element for each stored bucket and count, and for some that have been removed.
+    /// The ids to check for expiry, in turn: one for each stored bucket and count, and for some that have
+    /// been removed.
     sweep_queue: VecDeque<BucketId>,
 }
 
@@ -96,7 +99,7 @@ impl MemoryStore {
         Self::new(move || epoch + (clock::now() - origin))
     }
 
-    /// Always attached, and always to the same session.
+    /// The store's session, which never changes and is always usable.
     #[must_use]
     pub fn session(&self) -> watch::Receiver<SessionState> {
         self.inner.state.subscribe()
@@ -108,7 +111,7 @@ impl MemoryStore {
         self.inner.shards.iter().map(|shard| lock_shard(shard).buckets.len()).sum()
     }
 
-    /// Samples one key from each shard, the next in its sweep queue, and returns how long each has left.
+    /// Samples one key from each shard, and returns how long each has until it expires.
     pub(super) fn sample_lifetimes(&self) -> Vec<KeyLifetime> {
         let now = self.now();
         let next = |shard: MutexGuard<'_, MemoryShard>| {
@@ -133,7 +136,7 @@ impl MemoryStore {
         DatasetOrigin { start: self.inner.start, full: self.inner.full.load(Ordering::SeqCst) }
     }
 
-    /// Uses these accounts, which carry quotas over a restart.
+    /// Sets the accounts on disk, which carry the spending of `split` quotas over a restart.
     pub fn set_accounts(&self, accounts: Arc<Accounts>) {
         // The first call wins.
         let _ = self.inner.accounts.set(accounts);
@@ -156,7 +159,8 @@ impl MemoryStore {
         Ok(())
     }
 
-    /// Like `mark_full`, without checking the session. For a store that has no other user.
+    /// Makes absent buckets count as full, like `mark_full` but without checking the session. For a store
+    /// that has no other user.
     pub fn presume_full(&self) {
         self.inner.full.store(true, Ordering::SeqCst);
         self.accounts().inspect(|accounts| accounts.mark_nothing_spent());
@@ -182,7 +186,7 @@ impl MemoryStore {
         (self.inner.clock)()
     }
 
-    /// The counts of usage that the store holds.
+    /// The store's usage counts, for billing.
     pub fn usage(&self) -> MutexGuard<'_, UsageCounts> {
         self.inner.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -211,6 +215,7 @@ impl MemoryStore {
         Ok(taken)
     }
 
+    /// Charges a request, unless its idempotency id shows that it is a retry.
     fn take_once(&self, take: &Take) -> Result<Taken, StoreError> {
         if take.receipt.is_none() {
             return self.charge(take);
@@ -286,7 +291,8 @@ impl MemoryStore {
         Ok(Taken { allowed, now: when.now, outcomes, receipt: None, used: Default::default() })
     }
 
-    /// Advances the stored buckets of a request through their histories.
+    /// Brings a request's stored buckets up to date with the changes of their limits that they have missed.
+    /// See [`Take::histories`].
     fn catch_up(
         &self,
         shards: &mut [(usize, MutexGuard<'_, MemoryShard>)],
@@ -304,7 +310,8 @@ impl MemoryStore {
         }
     }
 
-    /// Moves counts out of their shards and advances them. Returns each with its effective allowance.
+    /// Moves the counted limits' states out of their shards, and advances them to the present. Returns each
+    /// with how much of its limit the region may use.
     fn take_counts(
         &self,
         shards: &mut [(usize, MutexGuard<'_, MemoryShard>)],
@@ -353,6 +360,7 @@ impl MemoryStore {
         Ok(leased::available(&bucket, &count, &allowance, when.now))
     }
 
+    /// The `stored` bucket, or a new one if it is absent, refilled up to `when`.
     fn advanced(
         &self,
         stored: Option<Bucket>,
@@ -418,8 +426,9 @@ impl Store for MemoryStore {
 }
 
 impl MemoryShard {
-    /// Writes a bucket back if it has `changed`, has another reserve, or has lost some of its lease. The
-    /// Redis scripts write in the same cases, which matters because a write moves the lease's deadline.
+    /// Writes a bucket back if it has `changed`, its reserve (the region's own part of the limit) differs, or
+    /// its lease has shrunk. The Redis scripts write in the same cases, which matters because a write moves
+    /// the lease's deadline.
     fn put(&mut self, id: BucketId, bucket: Bucket, changed: bool) -> Result<(), StoreError> {
         if let Some(stored) = self.buckets.get_mut(&id) {
             if changed || stored.shape() != bucket.shape() || stored.leased() != bucket.leased() {
@@ -441,7 +450,7 @@ impl MemoryShard {
         self.buckets.contains_key(id) || self.counts.contains_key(id)
     }
 
-    /// Whether this count may be inserted or grow.
+    /// Whether the shard has room to insert or grow the counted limit `id`.
     fn has_space_for(&self, id: &BucketId) -> bool {
         let grows = self.counts.get(id).is_none_or(|(count, _)| !matches!(count, CountState::Counters(_)));
         !grows || !self.is_full()
@@ -453,7 +462,7 @@ impl MemoryShard {
         Some(std::mem::replace(count, CountState::new(count.kind())))
     }
 
-    /// A copy of a bucket's permits, with the effective allowance.
+    /// A copy of a concurrency limit's permits in use, with how many the region may use.
     fn permits(
         &self,
         id: &BucketId,
@@ -466,7 +475,7 @@ impl MemoryShard {
         (count, allowance.in_dataset(dataset_origin, when.now))
     }
 
-    /// Writes a count back. An absent one is inserted only if it `changed`.
+    /// Writes a counted limit's state back. A state that is not stored yet is inserted only if it `changed`.
     fn put_count(&mut self, id: BucketId, count: CountState, span: Micros, changed: bool) {
         self.entries += count.entries();
         if let Some(stored) = self.counts.get_mut(&id) {
@@ -482,6 +491,7 @@ impl MemoryShard {
         all >= BUCKETS_MAX / SHARDS
     }
 
+    /// Checks the next `count` keys, and removes those that have expired.
     fn sweep(&mut self, now: Micros, count: usize) {
         for _ in 0..count.min(self.sweep_queue.len()) {
             let Some(id) = self.sweep_queue.pop_front() else { return };

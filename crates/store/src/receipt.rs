@@ -1,8 +1,11 @@
-//! Receipts: what the store remembers of a request, so that its retry is not charged again.
+//! Receipts: the store's records of requests' idempotency ids, so that a retry is not charged again.
 //!
-//! A [`Take`] may carry one [`ReceiptStep`]. The store applies the step and the charges
-//! together, or neither. If the step does not apply, the store only reads the request's buckets, and reports
-//! every charge as fitting. `receipts.lua` is the twin of [`Receipts`].
+//! A request to the store (a [`Take`]) may carry one operation on a receipt (a [`ReceiptStep`]). The store
+//! applies the step and the charges together, or neither. If the step does not apply, the store only reads
+//! the request's buckets, and reports every charge as fitting.
+//!
+//! To *settle* a receipt is to correct its request's estimated cost. Redis packs receipts into strings called
+//! *pages*. `receipts.lua` does in Redis what [`Receipts`] does in memory.
 
 mod report_ids;
 
@@ -14,15 +17,16 @@ use std::num::NonZeroU32;
 
 /// The bytes that one receipt takes if it has its own Redis key, or is in the embedded store.
 const OWN_KEY_BYTES: u64 = 200;
-/// How many receipts fit into `OWN_KEY_BYTES` when they are packed into pages.
+/// How many receipts packed into pages take as much memory as one receipt with its own key.
 const OWN_KEY_ROOM: u64 = 7;
 /// The mean number of receipts in a page when the store is full. Larger pages take longer to write, and
 /// smaller ones need more keys.
 const RECEIPTS_PER_PAGE: u64 = 48;
-/// How long a retired receipt is kept. This outlasts a request's wait to be sent plus its call, at the
-/// longest `store.redis.timeout`.
+/// How long a receipt is kept after [`ReceiptAction::Retire`]. This outlasts a request's wait to be sent plus
+/// its call, at the longest `store.redis.timeout`.
 const RETIRED_LIFETIME: Micros = Micros::seconds(12);
 
+/// Identifies a receipt. It is a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptId(pub [u8; 16]);
 
@@ -30,8 +34,9 @@ pub struct ReceiptId(pub [u8; 16]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptLimits {
     pub lifetime: Micros,
-    /// The capacity, as a number of receipts packed into pages.
+    /// The most receipts that the store keeps, if all are packed into pages.
     pub max: u64,
+    /// The number of Redis strings over which the receipts are spread.
     pub pages: NonZeroU32,
 }
 
@@ -44,8 +49,8 @@ impl ReceiptLimits {
     }
 }
 
-/// The customer that a receipt belongs to. A Redis Cluster may keep the receipt on that customer's shard, so
-/// all steps on one receipt must name the same customer.
+/// The customer that a receipt belongs to, which may select the receipt's shard in a Redis Cluster. All steps
+/// on one receipt must therefore name the same customer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReceiptHome {
     /// No limit of the request has a customer.
@@ -58,8 +63,8 @@ pub enum ReceiptHome {
 }
 
 impl ReceiptHome {
-    /// The owner of the receipt of a request whose limits have these `customers`. It does not depend on their
-    /// order.
+    /// The customer, if any, for the receipt of a request whose limits belong to these `customers`. Their
+    /// order does not matter.
     #[must_use]
     pub fn of(customers: impl IntoIterator<Item = Option<CustomerId>>) -> Self {
         let mut customers = customers.into_iter();
@@ -87,28 +92,32 @@ pub enum ReceiptKept {
     AsUsual,
     /// For [`ReceiptStep::BRIEF_LIFETIME`]. The store achieves that by backdating the receipt.
     Briefly,
-    /// Like `AsUsual`, but the receipt's id is remembered [for a day](report_ids).
+    /// Like `AsUsual`, but the id alone is also remembered [for a day](report_ids). Reports of usage need
+    /// that.
     ForADay,
-    /// For a step that has applied to an existing receipt, and is [sent again](crate::resend). If the receipt
-    /// has expired since, the charges are taken without it.
+    /// Marks a step on an existing receipt that is [sent again](crate::resend) after a failover. If the
+    /// receipt has expired since, the charges are taken without it.
     MayHaveExpired,
 }
 
-/// What a request does with its receipt.
+/// The operation that a request performs on its receipt, such as writing or settling it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReceiptStep {
     pub id: ReceiptId,
+    /// The receipt's customer, which may select its shard in a Redis Cluster.
     pub home: ReceiptHome,
     pub action: ReceiptAction,
-    /// Identifies the request's content, which tells a retry from another use of the id.
+    /// A hash of the request's content, which tells a retry from another request with the same id.
     pub digest: [u8; 16],
-    /// A cluster time within the windows that the request charges. The store returns it without using it.
+    /// A cluster time within the quota windows that the request charges. The store only keeps it, and returns
+    /// it with the receipt.
     pub windows_at: Micros,
     pub kept: ReceiptKept,
     pub limits: ReceiptLimits,
 }
 
 impl ReceiptStep {
+    /// How long a receipt with [`ReceiptKept::Briefly`] lasts.
     pub const BRIEF_LIFETIME: Micros = Micros::seconds(60);
 
     fn issued_at(&self, now: Micros) -> Micros {
@@ -128,8 +137,8 @@ pub enum ReceiptAction {
     Settle = 2,
     /// Removes a receipt, unless a retry has relied on it.
     Revoke = 3,
-    /// Settles a receipt that only requests in flight still need. It frees its room at once, and expires
-    /// soon.
+    /// Settles a receipt that only requests in flight still need. The receipt at once stops counting towards
+    /// the store's capacity, and expires soon.
     Retire = 4,
 }
 
@@ -137,16 +146,17 @@ pub enum ReceiptAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReceiptOutcome {
     Applied,
-    /// There is no such receipt, and no room for it. The charges of an [`ReceiptAction::Issue`] are taken.
+    /// The store has no such receipt, and no room to write it. The charges of a [`ReceiptAction::Issue`] are
+    /// taken anyway.
     NoRoom,
     /// There is no such receipt, so nothing was charged.
     Absent,
-    /// The step does not apply to this receipt, so nothing was charged.
+    /// The receipt exists, but the step does not apply to it, as for a retry. Nothing was charged.
     Found(FoundReceipt),
 }
 
 impl ReceiptOutcome {
-    /// Whether the store left the request's charges out.
+    /// Whether the store skipped the request's charges because of this outcome.
     #[must_use]
     pub fn skips_charges(self) -> bool {
         matches!(self, Self::Absent | Self::Found(_))
@@ -156,7 +166,8 @@ impl ReceiptOutcome {
 /// What the store reports of a receipt to which a step did not apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundReceipt {
-    /// The step has the digest of the request that issued the receipt or, later, settled it.
+    /// The request has the same content as the one that issued the receipt or, if it is settled, the one that
+    /// settled it.
     pub is_same: bool,
     pub is_settled: bool,
     pub age: Micros,
@@ -177,7 +188,7 @@ enum ReceiptStage {
 struct Receipt {
     stage: ReceiptStage,
     digest: [u8; 16],
-    /// In whole milliseconds, as a page keeps it.
+    /// When the receipt was written. In whole milliseconds, to match Redis.
     issued_at: Micros,
     /// How much is added to the age of a retired receipt, so that it expires soon.
     backdated_by: Micros,
@@ -188,7 +199,7 @@ struct Receipt {
 #[derive(Clone, Debug, Default)]
 pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
-    /// The receipts by time of issue, oldest first. The second queue has those that are kept briefly.
+    /// The receipts by time of issue, oldest first. The second queue has those with [`ReceiptKept::Briefly`].
     issued: [VecDeque<(Micros, ReceiptId)>; 2],
     /// How many receipts in `by_id` are not retired.
     counted: u64,
@@ -196,8 +207,8 @@ pub struct Receipts {
 }
 
 impl Receipts {
-    /// Runs `charge` on a take and applies its receipt step. If the step does not apply, as for a retry,
-    /// `charge` gets a take that only reads.
+    /// Runs `charge` on a request and applies its receipt step. If the step does not apply, as for a retry,
+    /// `charge` gets a copy of the request that only reads.
     ///
     /// # Errors
     /// Those of `charge`.

@@ -1,4 +1,9 @@
-//! Buckets in a region's Redis, read and written by atomic Lua scripts.
+//! Buckets in a region's Redis, read and written by atomic Lua scripts. Below, the words in backticks are
+//! submodules.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. A *dataset* is the store's data since it was last empty, and a *session* is one daemon's
+//! exclusive use of it.
 //!
 //! **Requests** pass through `handle`, `shards` (for a Redis Cluster only), `lane` and `batcher`, which
 //! batches concurrent requests into one call. `wire` encodes the call and `scripts` runs it. A call times out

@@ -1,5 +1,8 @@
-//! Sends again what a store has forgotten, as after a failover to a copy that lagged. Nothing here does I/O,
-//! so the daemon and the simulation run the same code.
+//! Resends the calls that a store has lost, as after a failover to a Redis replica that lagged. Nothing here
+//! does I/O, so the daemon and the simulation run the same code.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis.
 //!
 //! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
 //! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers the missing
@@ -27,8 +30,9 @@ use quorate_quota::amount::Micros;
 /// The member removes a replica from the membership (the set of replicas that may write) once it has been
 /// silent for this long.
 pub const REPLICA_REMOVED_AFTER: Micros = Micros::seconds(5);
-/// How long a recovery waits for a replica. It outlasts a silent connection, which is given up after 5 s.
+/// How long a recovery waits for a silent replica to hand over its calls. This outlasts a silent connection,
+/// which is given up after 5 s.
 pub const RECOVERY_MAX: Micros = Micros::seconds(8);
-/// How long the sequence numbers of a replica outside the membership are relied on: half the time for which
-/// the store keeps them. Later, their absence proves nothing.
+/// How long the store can be relied on to keep the sequence numbers of a replica that may no longer write:
+/// half their TTL. After that, their absence does not prove that calls were lost.
 pub const SEQUENCE_TTL: Micros = Micros::seconds(12 * 3_600);

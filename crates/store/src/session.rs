@@ -1,12 +1,16 @@
 //! A store's session and health.
+//!
+//! A *dataset* is the store's data since it was last empty, and a *session* is one daemon's exclusive use of
+//! it. A daemon is *attached* while it has a session.
 
 /// One daemon's exclusive use of one dataset in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// Random, non-zero and below 2^52. It changes whenever the daemon starts or the store loses data.
+    /// The session's id: random, non-zero and below 2^52. It changes whenever the daemon starts or the store
+    /// loses data.
     ///
-    /// It is the nonce of the region's `Join`, so each session has an epoch of its
-    /// own. See also [`Contender`](super::Contender).
+    /// The region sends it to the pool in its `Join`, so the pool can tell each session's leases apart (by an
+    /// *epoch*). See also [`Contender`](super::Contender).
     pub nonce: u64,
     /// The store kept the buckets of an earlier session: only the daemon restarted.
     pub kept: bool,
@@ -44,17 +48,18 @@ impl SessionState {
 pub struct StoreHealth {
     /// Why the store is down, if it is.
     pub down: Option<String>,
-    /// The shards of a Redis Cluster that are away or moving while others serve, and why.
+    /// The shards of a Redis Cluster that are down or migrating while others serve, each with the reason.
     pub away: Vec<String>,
     /// Why the store may evict buckets early, if it may. Strict policies are then not ready.
     pub evicts: Option<String>,
-    /// The servers last attached to, separated by commas.
+    /// The addresses of the servers that the daemon last used, separated by commas.
     pub address: Option<String>,
     /// The server's product and version.
     pub version: Option<String>,
     /// Warnings for operators about what a working server does not report or allow, each with its
     /// consequence.
     pub limitations: Vec<String>,
-    /// The placement of a Redis Cluster's data, while the store is attached.
+    /// How buckets are assigned to the shards of a Redis Cluster. `None` on a single server, or without a
+    /// session.
     pub placement: Option<super::redis::Placement>,
 }

@@ -1,4 +1,8 @@
-//! The stop note: what a member that stops cleanly leaves in its data folder for the next member.
+//! The stop note: a file that a region's main daemon (its *member*) leaves in its data folder at a clean
+//! stop, for the next member.
+//!
+//! It says that all billable usage has reached the Raft log, and holds the last calls to Redis, in case Redis
+//! loses them. An *epoch* is the pool's number for one daemon's use of the store.
 //!
 //! The note holds only until a daemon uses the store again. So each daemon removes it as it starts. A copy of
 //! the file is ignored, since a daemon may have run on the original folder afterwards.
@@ -60,13 +64,15 @@ impl StopNote {
         Self { found: Mutex::new(lock(&self.own).clone()), ..Self::default() }
     }
 
-    /// The epoch at whose end the last daemon had reported all usage, if no later data can have been lost.
+    /// The epoch at whose end the last daemon had reported all usage. `None` if usage may have been lost
+    /// since.
     #[must_use]
     pub fn reported_epoch(&self) -> Option<u64> {
         lock(&self.found).epoch
     }
 
-    /// Discards the last daemon's epoch. Call this once this daemon has had a session whose data may be lost.
+    /// Clears [`Self::reported_epoch`]. Call this once this daemon has used the store, since that data may be
+    /// lost.
     pub fn forget_reported_epoch(&self) {
         lock(&self.found).epoch = None;
     }

@@ -1,4 +1,9 @@
-//! A request as the store sees it, and the store's answer.
+//! A request as the store sees it (a [`Take`]), and the store's answer (a [`Taken`]).
+//!
+//! A request has one *charge* for each limit. An *unconditional* charge is taken even if the request is
+//! denied. A *counted limit* is a sliding-window counter or log, or a concurrency limit (*permits*). A
+//! bucket's *reserve* is the part of its limit that the region may spend without a lease. A *receipt* is the
+//! store's record of a request's idempotency id.
 
 use super::receipt::{ReceiptOutcome, ReceiptStep};
 use super::usage::UsageCharge;
@@ -18,19 +23,21 @@ pub struct Take {
     /// One for each limit that the request matched, in request order. At most
     /// [`CHARGES_MAX`](quorate_quota::matching::CHARGES_MAX).
     pub charges: Vec<Charge>,
-    /// The charges on quotas for which the region keeps accounts.
+    /// Details of the charges on `split` quotas, whose spending the region also records on disk (in
+    /// accounts).
     pub accounts: AccountedCharges,
-    /// On a replica: the number of the edition that the charges follow. See
+    /// On a replica daemon: the version (edition) of the policies that the charges follow. See
     /// [`ReplicaGate`](crate::link::ReplicaGate).
     pub edition: u64,
-    /// Makes the charges depend on a receipt.
+    /// The operation on the record of the request's idempotency id. The charges are taken only if it applies.
     pub receipt: Option<Box<ReceiptStep>>,
-    /// The usage to count, with the charges or not at all. A `ThinVec`, since a request's future has several
-    /// copies.
+    /// The billable usage to count, atomically with the charges. A `ThinVec`, since a request's future has
+    /// several copies.
     pub usage: ThinVec<UsageCharge>,
-    /// The past reserves of token buckets that may have missed several changes of their limit. Nearly always
-    /// empty.
+    /// For each token bucket that may have been idle through several changes of its limit: the reserves that
+    /// applied in turn, so that it refills correctly. Nearly always empty.
     pub histories: ThinVec<(BucketId, ReserveHistory)>,
+    /// Whether the charges are refunded if the store's answer comes after the caller got an error.
     pub if_late: IfLate,
 }
 
@@ -45,19 +52,21 @@ pub enum IfLate {
     RefundAll,
 }
 
-/// A token bucket that a request charges: its id, its reserve in this region, and its level if absent.
+/// A token bucket that a request charges: its id, its reserve in this region, and its level if the store does
+/// not hold it.
 pub type ChargedBucket = (BucketId, ReserveShape, AbsentBucket);
 
-/// A counted limit that a request charges: its bucket, its algorithm, and this region's allowance.
+/// A counted limit that a request charges: its bucket, its algorithm, and how much of it this region may use.
 pub type ChargedCount = (BucketId, CountKind, Allowance);
 
 impl Take {
-    /// A request without accounts.
+    /// A request with these `charges`, and nothing else.
     #[must_use]
     pub fn of(charges: impl IntoIterator<Item = Charge>) -> Self {
         Self { charges: charges.into_iter().collect(), ..Self::default() }
     }
 
+    /// The past reserves of this bucket, if the request carries them: see [`Self::histories`].
     #[must_use]
     pub fn history_of(&self, bucket: &BucketId) -> Option<&ReserveHistory> {
         self.histories.iter().find(|(id, _)| id == bucket).map(|(_, history)| history)
@@ -118,7 +127,7 @@ impl Take {
         self.charges.iter().map(outcome).collect()
     }
 
-    /// Whether the request does nothing but release permits.
+    /// Whether the request does nothing but release permits (concurrency slots).
     pub(super) fn only_releases(&self) -> bool {
         self.receipt.is_none()
             && self.usage.is_empty()
@@ -211,7 +220,7 @@ pub struct TakeCharge {
     /// Whether the request is denied if this charge does not fit. False for shadow policies: the store then
     /// skips only this charge.
     pub enforce: bool,
-    /// How the charge respects or incurs debt.
+    /// How far the charge may take the bucket below zero, and what level it must leave.
     pub debt: DebtRule,
 }
 
@@ -228,7 +237,8 @@ pub struct CountCharge {
     pub action: CountAction,
     /// Whether the request is denied if this charge does not fit.
     pub enforce: bool,
-    /// As [`DebtRule::debt_max`]. Permits do not support it.
+    /// Makes the charge unconditional, with at most this debt, like [`DebtRule::debt_max`]. Concurrency
+    /// limits do not support it.
     pub debt_max: Option<Tokens>,
 }
 
@@ -243,9 +253,10 @@ pub struct AccountedCharges {
     /// be able to reach.
     #[serde(skip)]
     pub corrected_to: Option<Tokens>,
-    /// The only dataset that may serve the request, because the opened capacity depends on it.
+    /// The id of the only dataset (the store's data since it was last empty) that may serve the request. The
+    /// accounts have set the buckets' capacities for that dataset.
     pub(super) dataset_id: Option<u64>,
-    /// When the first attempt began, so that retries share its deadline.
+    /// When the request's first attempt began, so that retries share its deadline.
     #[serde(skip)]
     pub(super) started_at: Option<Instant>,
 }
@@ -257,7 +268,7 @@ impl AccountedCharges {
     }
 }
 
-/// The quota window of one charge.
+/// The quota window of a charge that has an account, and what the account needs to know about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChargeWindow {
     /// The index in [`Take::charges`]. That charge's capacity is the region's share of the quota.
@@ -265,9 +276,9 @@ pub struct ChargeWindow {
     pub window: Window,
     /// The cluster time of the request.
     pub now: Micros,
-    /// The quota has had no pool since the window began, so all spending went through the accounts.
+    /// The quota has been in `split` mode since the window began, so all spending went through the accounts.
     pub split_since_start: bool,
-    /// A change of policies or regions caps the share in this window.
+    /// The region's share is capped in this window, because the policies or the regions have changed.
     pub is_capped: bool,
     /// The region has not heard whether the window is `split` or pooled.
     pub may_be_pooled: bool,
@@ -276,25 +287,26 @@ pub struct ChargeWindow {
 }
 
 impl ChargeWindow {
-    /// The part of an account's `lost` tokens that an operator has given back: at most those presumed
-    /// `unspent`.
+    /// How many of the tokens that were `lost` with the store's data an operator has given back: at most
+    /// those presumed `unspent`.
     #[must_use]
     pub fn given_back(&self, lost: Tokens, unspent: Tokens) -> Tokens {
         if self.past.given_back_at.is_some() { lost.min(unspent) } else { Tokens::ZERO }
     }
 }
 
-/// The events in a `split` quota's window that change how much counts as lost.
+/// The events in a `split` quota's window that change how many tokens count as spent after a loss of data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct WindowPast {
-    /// The region's share before a reduction, or zero.
+    /// The region's share before it was reduced in this window. Zero if it was not.
     pub largest_share: Tokens,
     /// The cluster time at which an operator gave back the tokens that counted as spent after a loss of data.
     pub given_back_at: Option<Micros>,
 }
 
 impl WindowPast {
-    /// The part of the `window` that the store's data must cover.
+    /// The part of the `window` whose spending the store's data must have recorded: from when tokens were
+    /// given back, or else from its start.
     #[must_use]
     pub fn counted(self, window: Window) -> Window {
         Window { start: self.given_back_at.unwrap_or(window.start), ..window }
@@ -312,12 +324,12 @@ pub struct Taken {
     pub outcomes: Vec<ChargeOutcome>,
     /// Set if the request had a [`Take::receipt`] and was not denied.
     pub receipt: Option<ReceiptOutcome>,
-    /// For each of [`Take::usage`], what this dataset has counted.
+    /// For each of [`Take::usage`], the total that the store has counted since it was last empty.
     pub used: ThinVec<i64>,
 }
 
 impl Taken {
-    /// Whether a receipt made the store leave the charges out.
+    /// Whether the store skipped the charges because of the request's receipt, as for a retry.
     #[must_use]
     pub fn is_skipped(&self) -> bool {
         self.receipt.is_some_and(ReceiptOutcome::skips_charges)
@@ -386,18 +398,18 @@ pub struct TakenCharge {
     pub level: Tokens,
     /// The current refill rate: the reserve's plus that of a live lease.
     pub rate: Rate,
-    /// The current capacity.
+    /// The bucket's current capacity.
     pub cap: Tokens,
-    /// If the charge did not fit: the unspent tokens that its [account](super::accounts) lost with the
-    /// store's data.
+    /// If the charge did not fit: the unspent tokens that count as spent because the store lost its data. See
+    /// [accounts](super::accounts).
     pub withheld: Tokens,
-    /// Empty unless the limit slides.
+    /// For a pooled sliding-window limit: when used tokens become available again. Empty for other limits.
     pub slots: SlotOutcome,
 }
 
 impl TakenCharge {
-    /// Completes the `charges` that [`take`](quorate_quota::bucket::take) has checked, once their request is
-    /// decided, and answers each.
+    /// Builds the outcome of each charge once its request is decided, and logs the charges on sliding-window
+    /// limits. [`take`](quorate_quota::bucket::take) must have checked the `charges`.
     pub fn commit(
         buckets: &mut [Bucket],
         charges: &[BucketCharge],

@@ -1,9 +1,12 @@
-//! Counts of usage, which the store keeps beside the buckets until the log has them.
+//! Usage counts, which the store keeps beside the buckets until the Raft log has them.
+//!
+//! A *usage count* is the total that one bucket has been charged in one window, for billing. Its *label* is
+//! the encoded description of what it counts.
 //!
 //! A count changes together with its request's charges, and is then *unreported*. The lease loop reads the
 //! oldest such counts, and marks them as reported once the pool has them, unless they have changed again.
 //! Counts that the lease loop has meanwhile *copied* to its disk wait in a separate queue, so that it copies
-//! each change only once. `usage.lua` and `report.lua` are the twins of [`UsageCounts`].
+//! each change only once. `usage.lua` and `report.lua` do in Redis what [`UsageCounts`] does in memory.
 
 use super::take::{Take, TakeCharge, Taken, TakenCharge};
 use bytes::Bytes;
@@ -14,12 +17,13 @@ use quorate_quota::estimates::EstimateLabel;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The label of a *local* count, which is never reported. Any label of one byte means the same.
+/// The label of a *local* count, which is never reported to the Raft log. Any label of one byte means the
+/// same.
 const LOCAL_LABEL: &[u8] = &[0];
-/// The most counts in one step of a search of the embedded store.
+/// The most usage counts that one step of a scan of the embedded store returns.
 const FOUND_MAX: usize = 1_024;
 
-/// What a request adds to the usage of one window's bucket.
+/// What a request adds to one usage count.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UsageCharge {
     pub bucket: BucketId,
@@ -30,8 +34,8 @@ pub struct UsageCharge {
     pub refund: UsageRefund,
     /// How long the store must keep the count from now on.
     pub ttl: Micros,
-    /// An encoded [`UsageLabel`](quorate_quota::usage::UsageLabel). Without one, an absent count stays
-    /// absent.
+    /// An encoded [`UsageLabel`](quorate_quota::usage::UsageLabel), which says what is counted. If it is
+    /// empty, the charge creates no new count.
     #[serde(with = "crate::plain_bytes")]
     pub label: Bytes,
 }
@@ -42,8 +46,8 @@ pub enum UsageRefund {
     Whole,
     /// The refund does not lower the count below this total.
     DownTo(i64),
-    /// Like `DownTo`, and limited to what the request has put back into the bucket, which must count whole
-    /// tokens.
+    /// Like `DownTo`, but at most the tokens that the request has put back into the bucket. That bucket must
+    /// count whole tokens.
     AsBucket(i64),
 }
 
@@ -62,8 +66,10 @@ pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = Usage
     })
 }
 
-/// Like [`as_taken`], for a store that counts usage in a separate, later step. On a retry that finds the
-/// bucket exactly full, the first attempt may have filled it, and how much it dropped is unknown.
+/// Like [`as_taken`], for a store that counts usage in a separate call after the charges.
+///
+/// If a retry finds the bucket exactly full, the first attempt's refund may have overflowed by an unknown
+/// amount. That refund then only stops at a total of zero.
 pub(super) fn for_later_step(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
     as_taken(take, taken).map(|usage| {
         let is_just_full = || refunded(take, taken, usage.bucket).is_some_and(|b| b.level == b.cap);
@@ -93,7 +99,8 @@ impl UsageCharge {
         self.label.len() == LOCAL_LABEL.len()
     }
 
-    /// Whether this charge counts an [open estimate](quorate_quota::estimates) instead of a row of usage.
+    /// Whether this charge counts an [estimated cost that is not settled yet](quorate_quota::estimates),
+    /// instead of billable usage.
     #[must_use]
     pub fn is_of_estimate(&self) -> bool {
         EstimateLabel::marks(&self.label)
@@ -111,42 +118,42 @@ impl UsageCharge {
 pub struct StoredCount {
     pub bucket: BucketId,
     pub total: i64,
-    /// Empty if the count has expired.
+    /// Says what is counted: see [`UsageCharge::label`]. Empty if the count has expired.
     pub label: Bytes,
 }
 
-/// The counts that have been unreported for longest.
+/// The usage counts that have waited longest to be reported to the Raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unreported {
     pub counts: Vec<StoredCount>,
     /// How long the oldest unreported count that is not in `counts` has waited. Zero if there is none.
     pub backlog: Micros,
-    /// A shard is away, and may have older counts.
+    /// A shard of the Redis Cluster is down, and may have older counts.
     pub is_partial: bool,
 }
 
 /// Which of the unreported counts to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listing {
-    /// The counts that are marked as copied or, if there are none, the other unreported ones.
+    /// The counts that are marked as copied to disk or, if there are none, the other unreported ones.
     Oldest,
-    /// The counts that have no up-to-date copy on the member's disk. `page` skips that many earlier pages.
+    /// The counts that have no up-to-date copy on the daemon's disk. `page` skips that many earlier pages.
     Uncopied { page: usize },
 }
 
 /// The status to give counts of usage. A count whose total has changed since it was read stays unreported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CountStatus {
-    /// The log has the counts as they were this long `ago`.
+    /// The Raft log has the counts as they were this long `ago`.
     Reported { ago: Micros },
-    /// The member's disk has a copy of the counts as they were this long `ago`.
+    /// The daemon's disk has a copy of the counts as they were this long `ago`.
     Copied { ago: Micros },
-    /// The counts' windows are final, so their buckets are deleted. With `drops_until`, the latest end of
-    /// those windows, the counts are deleted too.
+    /// The usage of the counts' windows can no longer change, so their buckets are deleted. If `drops_until`
+    /// (the latest end of those windows) is set, the counts are deleted too.
     Final { drops_until: Option<Micros> },
     /// The counts' customer is erased, so they are deleted whatever their totals. Their buckets stay.
     Erased,
-    /// The log has the counts and nothing else needs them, so they are deleted.
+    /// The Raft log has the counts and nothing else needs them, so they are deleted.
     Obsolete,
 }
 
@@ -170,7 +177,8 @@ pub type LabelFilter<'a> = dyn Fn(&[u8]) -> bool + Sync + 'a;
 pub struct KeyCursor {
     pub(super) shard: usize,
     pub(super) at: u64,
-    /// See [`RegionStore::generation`](super::RegionStore::generation).
+    /// The Redis process on which `at` is valid: see
+    /// [`RegionStore::generation`](super::RegionStore::generation).
     generation: u64,
 }
 
@@ -188,7 +196,7 @@ impl KeyCursor {
     }
 }
 
-/// One step of a search for all counts.
+/// The result of one step of a scan for all usage counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CountPage {
     /// A count may turn up twice. The last page has no `next`. Counts of the windows that end by
@@ -205,7 +213,7 @@ struct StoredUsageCount {
     expires: Micros,
 }
 
-/// The counts of the embedded store.
+/// The usage counts of the embedded store.
 #[derive(Clone, Debug, Default)]
 pub struct UsageCounts {
     counts: BTreeMap<BucketId, StoredUsageCount>,
@@ -231,7 +239,7 @@ impl BucketQueue {
         self.since.remove(&bucket).map(|since| self.oldest_first.remove(&(since, bucket)));
     }
 
-    /// For how long the bucket with this rank has waited. Zero only if there is none.
+    /// How long the bucket at position `rank` in the queue has waited. Zero only if there is no such bucket.
     fn age_at(&self, rank: usize, now: Micros) -> Micros {
         self.oldest_first.iter().nth(rank).map_or(Micros::ZERO, |(since, _)| (now - *since).max(Micros(1)))
     }
@@ -280,7 +288,7 @@ impl UsageCounts {
     fn expire(&mut self, now: Micros) {
         while let Some((_, bucket)) = self.expiring.first().copied().filter(|(at, _)| *at <= now) {
             self.expiring.pop_first();
-            // An estimate's bucket stays queued: its missing count tells the log that the estimate is
+            // An expired estimate stays queued: reporting it without a count tells the Raft log that it is
             // settled.
             if self.counts.remove(&bucket).is_none_or(|count| !EstimateLabel::marks(&count.label)) {
                 self.remove(bucket);
@@ -320,7 +328,8 @@ impl UsageCounts {
         CountPage::Found { counts, next, dropped_until: Micros::ZERO }
     }
 
-    /// See [`RegionStore::mark_counts`](super::RegionStore::mark_counts). Returns the buckets that must go.
+    /// Sets the status of these `counts`: see [`RegionStore::mark_counts`](super::RegionStore::mark_counts).
+    /// Returns the buckets that the caller must delete.
     pub fn mark(&mut self, counts: &[StoredCount], mark: CountStatus, now: Micros) -> Vec<BucketId> {
         let (oldest, mut ended) = (now - self.unreported.age_at(0, now), Vec::new());
         for &StoredCount { bucket, total, .. } in counts {

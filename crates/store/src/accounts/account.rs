@@ -1,4 +1,8 @@
-//! One bucket's account, and the dataset that it refers to.
+//! The account of one quota bucket, which limits what a loss of the store's data can cost.
+//!
+//! The region releases (*opens*) its share of a quota to the store in small steps, and the account records on
+//! disk how much is open. A *dataset* is the store's data since it was last empty. The *member* is the
+//! region's main daemon, which votes in Raft. A *replica* is a further daemon that uses the same Redis.
 
 use crate::{ChargeWindow, TakeCharge, WindowPast};
 use quorate_quota::amount::{Micros, Scale, Tokens};
@@ -9,14 +13,15 @@ use serde::{Deserialize, Serialize};
 
 /// How much of a quota the region opens to the store beyond current demand, in percent of its share.
 pub(super) const OPEN_AHEAD_PERCENT: i64 = 1;
-/// How long an account outlives its window.
+/// How long an account is kept after its quota window has ended.
 pub(super) const RETENTION: Micros = Micros::seconds(600);
 
-/// The identity and origin of a store's data since it was last empty.
+/// Identifies a dataset (the store's data since it was last empty), and says when it began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dataset {
     /// Changes whenever the store loses data.
     pub id: u64,
+    /// When the dataset began, and whether its absent buckets count as full.
     pub origin: DatasetOrigin,
     /// How far the store's clock is ahead of the daemon's monotonic one.
     pub clock_offset: Micros,
@@ -30,7 +35,7 @@ impl Dataset {
         (!self.origin.full).then(|| self.origin.start - self.clock_offset)
     }
 
-    /// Whether this dataset records everything spent in the window that `initial` describes.
+    /// Whether this dataset is old enough to have recorded all spending in the quota window of `initial`.
     pub(super) fn covers(&self, initial: AbsentBucket) -> bool {
         let Some(WindowStart::At(began)) = initial.window().map(|window| window.start) else { return false };
         self.origin.full || began + self.clock_offset > self.origin.start
@@ -40,22 +45,26 @@ impl Dataset {
 /// One bucket's account. The [parent module](super) explains `opened`, `lost` and `supplement`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Account {
+    /// The tokens of the region's share that have ever been released to the store.
     pub(super) opened: Tokens,
+    /// The value of `opened` when the store last lost its data. All of it counts as spent.
     pub(super) lost: Tokens,
+    /// The tokens that an operator has added to the region's share.
     pub(super) supplement: Tokens,
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
-    /// Whether `spent` is up to date with the store's answers for this dataset. Not journaled.
+    /// Whether `spent` is up to date with the store's answers for this dataset. Not saved to disk.
     pub(super) knows_spent: bool,
-    /// The part of `lost` that was probably not spent. Not journaled.
+    /// The part of the `lost` tokens that was probably not spent. Not saved to disk.
     pub(super) lost_unspent: Tokens,
     /// The total cost of requests in flight.
     pub(super) in_flight: Tokens,
-    /// See [`Dataset::id`].
+    /// The dataset to which the tokens were opened. See [`Dataset::id`].
     pub(super) dataset_id: u64,
     /// The cluster time at which the account may be dropped, well after its window ends.
     pub(super) expires_at: Micros,
-    /// Read from a journal whose end may be missing, so more may have been opened.
+    /// The account was read from a journal file whose end may be missing, so more tokens may have been
+    /// opened.
     pub(super) is_unverified: bool,
     /// The window has outlasted its expected end, and the store was told to keep the bucket much longer.
     pub(super) is_overdue: bool,
@@ -70,7 +79,7 @@ impl Account {
         Self { dataset_id, expires_at, is_overdue, knows_spent: true, ..Self::default() }
     }
 
-    /// The tokens of this `share` that are open to the current dataset and probably unspent.
+    /// How many tokens of the region's `share` are open to the current dataset and probably unspent.
     pub(super) fn unspent(&self, share: Tokens) -> Tokens {
         let open = (self.opened - self.lost - self.spent).or_zero();
         match self.knows_spent {
@@ -86,19 +95,22 @@ pub(super) fn is_overdue(charge: &TakeCharge) -> bool {
     charge.initial.window().is_some_and(|window| window.start == WindowStart::LongAgo)
 }
 
-/// The part of a share that replicas may spend without an account, in the one dataset that covers the window.
+/// The *advance*: the tokens of a region's `share` that replicas may spend before the bucket has an account.
+/// It applies only in the dataset that already existed when the window began.
 pub(super) fn advance(share: Tokens, window: &ChargeWindow) -> Tokens {
     policy::advance(share, window.window.length(), window.scale)
 }
 
-/// The tokens that a retry of a charge that did not fit would need. Zero for an unconditional charge, which
-/// the store has taken anyway. A charge without a cost needs its `must_leave`, up to the tokens `left`.
+/// The tokens that a charge that did not fit would need on a retry.
+///
+/// An unconditional charge needs none, since the store has taken it anyway. A charge without a cost needs the
+/// level that it `must_leave`, up to the tokens `left`.
 pub(super) fn still_needed(charge: &TakeCharge, left: Tokens) -> Tokens {
     let needed = charge.cost.max(charge.debt.must_leave.min(left)).or_zero();
     if charge.debt.debt_max.is_some() { Tokens::ZERO } else { needed }
 }
 
-/// A replica's request to open more of a bucket.
+/// A replica's request that the member release more of a quota bucket to the store.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct OpenRequest {
     pub bucket: BucketId,
@@ -131,7 +143,7 @@ impl OpenRequest {
     }
 }
 
-/// An account as replicas see it.
+/// The part of an account that the member writes to the store for its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenedAccount {
     pub(super) dataset_id: u64,

@@ -1,4 +1,5 @@
-//! The accounts' write-ahead journal: a file of fixed-size records.
+//! The write-ahead journal of the quota accounts: a file of fixed-size records. An *account* records how many
+//! tokens of one quota bucket the region has released (*opened*) to the store.
 //!
 //! A completed write survives a crash of the process. Only a crash of the machine loses unsynced records.
 //! Records may repeat and come in any order: an account's amounts only grow, so a bucket's largest record
@@ -21,7 +22,7 @@ pub(super) enum JournalRecord {
     /// A daemon began writing, under this kernel boot id (0 if unknown).
     Began(u128),
     Account(BucketId, Account),
-    /// See [`RecoveredAccounts::complete_since`].
+    /// The accounts are complete for quota windows that began after this cluster time.
     CompleteSince(Micros),
     /// The daemon shut down cleanly, and all earlier records are on disk.
     Ended,
@@ -153,19 +154,20 @@ struct JournalState {
     is_stuck: bool,
     records: usize,
     is_dirty: bool,
-    /// The compacted copy in progress and its record count. It also receives every new record.
+    /// The compacted copy of the file that is being written, and its record count. It also receives every new
+    /// record.
     copy: Option<(File, usize)>,
     is_closed: bool,
 }
 
 impl AccountJournal {
-    /// The journal has no file until the first copy is complete: see [`Self::begin_copy`].
+    /// Creates a journal without a file. The first compaction writes the file: see [`Self::begin_copy`].
     pub(super) fn new(path: PathBuf) -> Self {
         Self { path, state: Mutex::default() }
     }
 
-    /// Appends a record. Returns `false` if the disk keeps a journal without it: the caller must then not
-    /// open the tokens.
+    /// Appends a record. Returns `false` if a journal file remains on disk that lacks the record. The caller
+    /// must then not release the record's tokens to the store.
     pub(super) fn write(&self, record: &JournalRecord) -> bool {
         let (mut state, bytes) = (self.state(), record.encode());
         append(&mut state.copy, &bytes, 1);
@@ -185,8 +187,8 @@ impl AccountJournal {
         state.file.is_some().then_some(state.records)
     }
 
-    /// Starts a compacted copy next to the file. `first` supplies its first record, under the lock. Continue
-    /// with [`Self::copy`] and [`Self::end_copy`].
+    /// Starts a compacted copy of the journal, next to its file. `first` supplies the copy's first record,
+    /// under the lock. Continue with [`Self::copy`] and [`Self::end_copy`].
     pub(super) fn begin_copy(&self, first: impl FnOnce() -> Option<JournalRecord>) -> io::Result<()> {
         let mut file = File::create(self.copy_path())?;
         file.write_all(&JournalRecord::Began(clock::boot_id().unwrap_or(0)).encode())?;
@@ -203,7 +205,7 @@ impl AccountJournal {
         append(&mut self.state().copy, bytes.as_flattened(), bytes.len());
     }
 
-    /// Durably replaces the file with the copy.
+    /// Durably replaces the journal file with its compacted copy.
     pub(super) fn end_copy(&self) -> io::Result<()> {
         let failed = || io::Error::other("it could not be written whole");
         let file = self.state().copy.as_ref().ok_or_else(failed)?.0.try_clone()?;
@@ -240,7 +242,8 @@ impl AccountJournal {
         self.state().is_closed
     }
 
-    /// Removes the file, which would otherwise understate how much is opened.
+    /// Removes the journal file after a write error. A stale file would understate how many tokens are
+    /// opened.
     fn abandon(&self, state: &mut JournalState, error: &io::Error) {
         state.file = None;
         let removed = fs::remove_file(&self.path);
@@ -267,7 +270,7 @@ impl AccountJournal {
     }
 }
 
-/// Appends to the copy in progress, and discards the copy on an error.
+/// Appends records to the compacted copy that is being written, and discards that copy on an error.
 fn append(copy: &mut Option<(File, usize)>, bytes: &[u8], records: usize) {
     if let Some((file, written)) = copy {
         if file.write_all(bytes).is_ok() {

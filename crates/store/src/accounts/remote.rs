@@ -1,11 +1,17 @@
-//! A replica's view of its member's accounts.
+//! A replica's cache of the quota accounts that the region's member keeps.
 //!
-//! A replica has no disk, so it spends only what the member would count as lost after a loss of data: a
-//! bucket's [`advance`], or what the member has opened and then written to the store.
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. An *account* records on disk how many tokens of one quota bucket the region has released
+//! (*opened*) to the store.
 //!
-//! Only the dataset that saw a window begin lets replicas spend the advance. Every later one counts it as
-//! lost, at the size of the region's largest share in that window. For a customer's quota that size is
-//! unknown, so after a reduction only the former quota is certain to hold.
+//! A replica has no disk, so it spends only tokens that the member would count as spent after a loss of data.
+//! These are a small initial amount (the [`advance`]), or what the member has opened and then written to the
+//! store.
+//!
+//! Replicas may spend the advance only in the dataset (the store's data since it was last empty) that existed
+//! when the quota window began. Every later dataset counts the advance as lost, sized by the region's largest
+//! share in that window. For a customer's quota that size is unknown, so after a reduction only the former
+//! quota is certain to hold.
 
 use super::account::{Dataset, OpenRequest, OpenedAccount, advance, is_overdue, still_needed};
 use super::request::{AccountSource, AccountedStore, accounted, take_with};
@@ -22,14 +28,14 @@ use tokio::sync::Notify;
 
 /// The most cached accounts. An account that is not cached costs a read from the store.
 const CACHED_MAX: usize = 50_000;
-/// The most requests that wait to be sent to the member.
+/// The most requests for more quota that may wait to be sent to the member.
 const REQUESTS_MAX: usize = 1_024;
 /// The pauses between a waiting request's polls for the member's answer, half a second in all.
 const POLLS_MS: [u64; 11] = [1, 2, 2, 5, 10, 20, 40, 60, 100, 120, 140];
 /// The least time between two early requests for one bucket. Such a request asks the member for more of the
 /// quota before the bucket runs out.
 const EARLY_REQUEST_GAP: Micros = Micros::millis(250);
-/// How late a replica may learn that an operator has supplemented an account.
+/// How late a replica may learn that an operator's correction has added tokens to an account.
 const SUPPLEMENT_SEEN_WITHIN: Micros = Micros::seconds(1);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,17 +49,18 @@ struct CachedAccount {
     read_at: Option<Micros>,
 }
 
-/// The accounts that a replica has read, and its requests for more.
+/// The quota accounts that a replica has cached, and its pending requests that the member open more tokens.
 #[derive(Debug, Default)]
 pub struct RemoteAccounts {
     cached: Mutex<BucketMap<CachedAccount>>,
     requests: Mutex<BTreeMap<BucketId, OpenRequest>>,
-    /// Notified for each new request.
+    /// Notified whenever a request for the member is queued.
     pub requested: Notify,
 }
 
 impl RemoteAccounts {
-    /// Like [`take`](super::take). `read` fetches what the member has opened of a bucket.
+    /// Charges a request like [`take`](super::take), but on a replica. `read` fetches from the store how many
+    /// tokens of a bucket the member has opened.
     ///
     /// # Errors
     /// Also [`StoreError::Unavailable`] if the quota has tokens left, but the member does not open them.
@@ -70,7 +77,7 @@ impl RemoteAccounts {
         take_with(store, &RemoteAccountSource { accounts: self, member_is_away, read }, take).await
     }
 
-    /// Removes and returns the open requests that wait to be sent to the member.
+    /// Removes and returns the queued requests for more quota, to be sent to the member.
     pub fn take_requests(&self) -> Vec<OpenRequest> {
         std::mem::take(&mut *lock(&self.requests)).into_values().collect()
     }
@@ -101,8 +108,8 @@ impl RemoteAccounts {
         change(cached)
     }
 
-    /// Whether the account may have a supplement that this replica has not seen. Only a window with lost data
-    /// or a capped share needs supplements.
+    /// Whether an operator's correction may have added tokens (a supplement) to the account since this
+    /// replica last read it. Only a window with lost data or a capped share gets supplements.
     fn may_lack_supplement(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> bool {
         let is_stale = |cached: &mut CachedAccount| {
             cached.read_at.is_none_or(|at| clock::now() >= at + SUPPLEMENT_SEEN_WITHIN)
@@ -137,7 +144,7 @@ impl RemoteAccounts {
     }
 }
 
-/// What the current dataset may spend of a bucket.
+/// How many tokens of a quota bucket a replica may spend in the current dataset.
 #[derive(Clone, Copy, Debug, Default)]
 struct SpendableCapacity {
     open: Tokens,
@@ -146,6 +153,7 @@ struct SpendableCapacity {
     is_overdue: bool,
 }
 
+/// Answers one request's questions about its quotas from a replica's cached accounts.
 struct RemoteAccountSource<'a, R> {
     accounts: &'a RemoteAccounts,
     member_is_away: bool,
@@ -214,7 +222,7 @@ where
         let spent = outcome.cap - outcome.level;
         let left = most - spent;
         let cost = still_needed(charge, left);
-        // Reported usage is already charged and needs no retry: `left` is its answer.
+        // A report of past usage is charged even if it does not fit, so it needs no retry.
         let is_report = !charge.enforce && charge.debt.debt_max.is_some();
         if !outcome.fits && cost <= left && !is_report {
             self.accounts.update(charge.bucket, dataset, |cached| cached.needed = spent + cost);

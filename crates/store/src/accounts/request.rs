@@ -1,4 +1,7 @@
-//! Runs a request that charges quotas with accounts.
+//! Charges a request on `split` quotas that have accounts, and opens more tokens and retries if that helps.
+//!
+//! An *account* records on disk how many tokens of one quota bucket the region has released (*opened*) to the
+//! store. A *dataset* is the store's data since it was last empty.
 //!
 //! The request's cost is opened before it is sent, so one attempt usually suffices. A retry is needed when
 //! the account underestimates spending: after a daemon restart, or when only the store knows the amount.
@@ -14,12 +17,12 @@ use tokio::time::Instant;
 
 /// The most attempts for one request. A spike on one bucket may need several.
 const ATTEMPTS_MAX: usize = 8;
-/// How much longer the store keeps the bucket of an overdue window.
+/// How much longer the store keeps a quota's bucket if its window has outlasted its expected end.
 const OVERDUE_RETENTION: Micros = Micros::seconds(40 * 86_400);
 
 /// A store whose `split` quotas can be limited by accounts.
 pub trait AccountedStore {
-    /// `None` while the store has no usable data.
+    /// The store's current dataset. `None` while the store has no usable data.
     fn dataset(&self) -> Option<Dataset>;
 
     /// Like [`Store::take`](crate::Store::take), but bypasses the accounts. Fails if the request names
@@ -27,10 +30,11 @@ pub trait AccountedStore {
     fn take_direct(&self, take: Take) -> impl Future<Output = Result<Taken, StoreError>> + Send;
 }
 
-/// Tells a request how much of each quota is open: a member's accounts, or a replica's view of them.
-/// [`Accounts`] describes the methods.
+/// Tells a request how many tokens of each quota are open to the store. The region's main daemon answers from
+/// its accounts, and a replica from its cache of them. [`Accounts`] describes the methods.
 pub(super) trait AccountSource: Sync {
-    /// Runs before each attempt, and may wait for another daemon to open more.
+    /// Runs before each attempt of a request. A replica waits here until the region's main daemon has opened
+    /// enough tokens.
     fn catch_up(
         &self,
         _take: &Take,
@@ -48,7 +52,8 @@ pub(super) trait AccountSource: Sync {
         dataset: &Dataset,
         outcome: &TakenCharge,
     ) -> (Tokens, bool);
-    /// How far a shadow charge may exceed the opened capacity, since it does not wait for more to be opened.
+    /// How far a shadow (unenforced) charge may exceed the opened tokens, since it does not wait for more to
+    /// be opened.
     fn shadow_debt_max(&self, _: &TakeCharge, _: &ChargeWindow, _: &Dataset) -> Tokens {
         Tokens::ZERO
     }
@@ -88,12 +93,12 @@ impl AccountSource for Accounts {
     }
 }
 
-/// The charge that `window` belongs to.
+/// The request's charge to which this quota `window` belongs.
 pub(super) fn accounted<'t>(take: &'t Take, window: &ChargeWindow) -> Option<&'t TakeCharge> {
     take.charges.get(window.charge)?.as_bucket()
 }
 
-/// Takes from `store`, and opens more of a quota whenever that lets the request pass.
+/// Charges a request in `store`, and opens more of a quota whenever that lets the request pass.
 ///
 /// # Errors
 /// As [`Store::take`](crate::Store::take).
@@ -111,6 +116,7 @@ pub async fn take<S: AccountedStore>(
     take_with(store, accounts, take).await
 }
 
+/// Like [`take`], with any source of accounts.
 pub(super) async fn take_with<S: AccountedStore>(
     store: &S,
     accounts: &impl AccountSource,
@@ -165,11 +171,12 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Blocks the share in a window that may be pooled, unless the dataset has recorded all of that window.
+    /// Keeps the request from spending the region's share in a quota window that may be pooled instead of
+    /// `split`. This does not apply if the dataset has recorded all of that window.
     ///
-    /// Such a share can have no account: that would reopen a share that is lost, and a pooled window would
-    /// later take the bucket for a whole reserve. Nor may it spend without one, since a `split` window would
-    /// open the same tokens again.
+    /// Such a share cannot have an account. An account would reopen a share that is lost, and a pooled window
+    /// would later mistake the bucket for a whole reserve. Nor may the share be spent without an account,
+    /// since a `split` window would open the same tokens again.
     fn block_doubtful_shares(&mut self, dataset: &Dataset) {
         let Take { accounts, charges, .. } = &mut self.take;
         accounts.windows.retain(|window| match charges.get_mut(window.charge) {
@@ -208,7 +215,8 @@ impl Attempt {
         }
     }
 
-    /// The store applies unconditional charges whatever it answers, so a retry only checks for their debt.
+    /// Zeroes the unconditional charges before a retry. The store has applied them although it denied the
+    /// request, so the retry only checks for their debt.
     fn skip_unconditional(&mut self) {
         self.take.usage.iter_mut().filter(|usage| usage.is_unconditional).for_each(|usage| usage.cost = 0);
         for charge in &mut self.take.charges {
@@ -222,7 +230,7 @@ impl Attempt {
         }
     }
 
-    /// An attempt with only these charges: the shadow charges of a request that is already allowed.
+    /// A retry of only these `charges`: the shadow (unenforced) charges of a request that is already allowed.
     fn only(&self, charges: &[usize]) -> Self {
         let (mut take, mut positions) = (Take { edition: self.take.edition, ..Take::default() }, Vec::new());
         for at in charges {
@@ -262,7 +270,8 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
         take.accounts.windows.iter().filter_map(|window| Some((accounted(take, window)?, window)))
     }
 
-    /// The request with each share replaced by its opened capacity.
+    /// The request to send to the store: each quota bucket's capacity is its opened tokens, not the region's
+    /// whole share.
     fn for_store(&self, dataset: &Dataset, began: Instant) -> Take {
         let mut take = self.take.clone();
         take.accounts =
@@ -290,7 +299,8 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
         take
     }
 
-    /// Restates the answer in terms of the region's whole share. Also returns the charges worth retrying.
+    /// Updates the accounts from the store's answer, and restates its levels in terms of the region's whole
+    /// share. Also returns the indexes of the charges worth retrying.
     fn record_answer(&self, dataset: &Dataset, mut taken: Taken) -> (Taken, Vec<usize>) {
         let mut retry = Vec::new();
         for ((charge, window), opening) in self.charges().zip(&self.openings) {
@@ -300,7 +310,8 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
             let (stored, excess) = (outcome.stored_level(), outcome.level - outcome.stored_level());
             outcome.level = stored;
             let (left, fits_now) = self.accounts.record_answer((charge, window), *opening, dataset, outcome);
-            // What was lost with a dataset takes no refund, and a supplement may exceed the share.
+            // A refund cannot restore tokens lost with a dataset, and an operator's correction may exceed the
+            // share.
             (outcome.level, outcome.cap) =
                 (left + excess, if excess.is_positive() { left } else { charge.shape.cap.max(left) });
             if !outcome.fits {
@@ -317,7 +328,7 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
     }
 }
 
-/// Also runs if the request is cancelled.
+/// Takes the request's costs out of the amount in flight, even if the request is cancelled.
 impl<B: AccountSource> Drop for OpenedTake<'_, B> {
     fn drop(&mut self) {
         self.charges().for_each(|(charge, _)| self.accounts.finish(charge));

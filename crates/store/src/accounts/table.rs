@@ -1,4 +1,9 @@
-//! A region's accounts: how much to open for each charge, and the upkeep of their journal.
+//! The table of a region's quota accounts: how many tokens to open for each charge, and the upkeep of the
+//! journal file.
+//!
+//! An *account* records on disk how many tokens of one quota bucket the region has released (*opened*) to the
+//! store. After a loss of data, all opened tokens count as spent (*lost*). A *dataset* is the store's data
+//! since it was last empty. A *replica* is a further daemon of the region, without a disk.
 
 mod for_replicas;
 mod set_back;
@@ -37,21 +42,23 @@ const COMPACT_RECORDS_MIN: usize = 20_000;
 #[derive(Default)]
 struct AccountShard {
     accounts: BucketMap<Account>,
-    /// The number of accounts that triggers the next sweep.
+    /// The number of accounts at which the expired ones are next removed.
     sweep_at: usize,
 }
 
-/// The accounts of a region.
+/// A region's accounts, one for each bucket of a `split` quota that is in use.
 pub struct Accounts {
     shards: Vec<Mutex<AccountShard>>,
-    /// The accounts are complete for windows that began after this cluster time.
+    /// Every bucket that was charged has an account, in quota windows that began after this cluster time.
     complete_since: AtomicI64,
     /// The latest cluster time seen in a request.
     now: AtomicI64,
-    /// Replicas may spend, or may have spent, each bucket's [`advance`].
+    /// The region has or had replicas, which may spend a small part of each bucket (its [`advance`]) without
+    /// an account.
     has_advances: AtomicBool,
     journal: AccountJournal,
-    /// The supplemented buckets that replicas have yet to learn of. Each new entry notifies `supplemented`.
+    /// The buckets to which an operator's correction has added tokens that replicas have yet to learn of.
+    /// Each new element notifies `supplemented`.
     unpublished: Mutex<Vec<OpenRequest>>,
     supplemented: Notify,
 }
@@ -59,7 +66,7 @@ pub struct Accounts {
 /// The capacity that the store is given for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpenedCapacity {
-    /// The open amount of the bucket's account, and [`Account::is_overdue`].
+    /// The tokens that the bucket's account has opened, and [`Account::is_overdue`].
     Open(Tokens, bool),
     /// No capacity: the bucket has no account yet, and the store's answer starts one.
     Probe,
@@ -152,8 +159,8 @@ impl Accounts {
         self.open_up_to((charge, window), account, account.spent + account.in_flight);
     }
 
-    /// Lets the current dataset spend `spent` plus [`OPEN_AHEAD_PERCENT`]. Opens nothing if the share cannot
-    /// cover `spent`.
+    /// Opens enough tokens for the current dataset to spend `spent`, plus [`OPEN_AHEAD_PERCENT`] of the
+    /// region's share. Opens nothing if the share cannot cover `spent`.
     fn open_up_to(
         &self,
         (charge, window): (&TakeCharge, &ChargeWindow),
@@ -168,8 +175,8 @@ impl Accounts {
         }
     }
 
-    /// Lets replicas spend each bucket's advance. Call this before the region admits its first replica, and
-    /// at every later start.
+    /// Lets replicas spend a small part of each bucket (its advance) without an account. Call this before the
+    /// region admits its first replica, and at every later start.
     pub fn grant_advances(&self) {
         self.has_advances.store(true, Ordering::SeqCst);
     }
@@ -182,21 +189,21 @@ impl Accounts {
         if self.has_advances() { advance(charge.shape.cap, window) } else { Tokens::ZERO }
     }
 
-    /// What replicas may have spent without an account, in data that is lost.
+    /// The tokens that replicas may have spent without an account, before the store lost its data.
     fn lost_advance(&self, charge: &TakeCharge, window: &ChargeWindow) -> Tokens {
         let share = charge.shape.cap.max(window.past.largest_share);
         if self.has_advances() { advance(share, window) } else { Tokens::ZERO }
     }
 
-    /// Returns the cluster time after which a new window's accounts are complete, and whether replicas have
-    /// advances.
+    /// Returns the cluster time after which a quota window must begin for its accounts to be complete. Also
+    /// returns whether replicas may spend without an account: see [`Self::grant_advances`].
     #[must_use]
     pub fn coverage(&self) -> (Micros, bool) {
         (Micros(self.complete_since.load(Ordering::Relaxed)), self.has_advances())
     }
 
-    /// An account that starts from the store's answer. If an earlier account may be missing, replicas may
-    /// still spend what that one opened.
+    /// A new account, whose spending is taken from the store's answer. It is marked unverified if an earlier
+    /// account may be missing, because replicas may still spend the tokens that it opened.
     fn probed_account(&self, charge: &TakeCharge, window: &ChargeWindow, dataset: &Dataset) -> Account {
         let may_be_missing = window.window.start.0 <= self.complete_since.load(Ordering::Relaxed);
         Account {
@@ -205,7 +212,8 @@ impl Accounts {
         }
     }
 
-    /// Writes the journal first, so that the store never spends unrecorded tokens.
+    /// Sets the account's opened tokens. It writes the journal first, so that the store never spends
+    /// unrecorded tokens.
     fn set_opened(&self, bucket: &BucketId, account: &mut Account, opened: Tokens) {
         let new = Account { opened, ..*account };
         if self.journal.write(&JournalRecord::Account(*bucket, new)) {
@@ -325,7 +333,8 @@ impl Accounts {
         shard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Declares the accounts complete for every window, because the region has joined for the first time.
+    /// Declares the accounts complete for every quota window. Call this when the region joins its cluster for
+    /// the first time, and so has spent nothing.
     pub fn mark_nothing_spent(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
@@ -386,7 +395,8 @@ impl Accounts {
 }
 
 impl AccountShard {
-    /// Counts everything opened as lost if the store has a new dataset or the bucket may have expired.
+    /// Counts all opened tokens of the charge's account as spent, if the store has lost its data or the
+    /// bucket may have expired there.
     fn apply_loss(&mut self, charge: &TakeCharge, dataset: &Dataset) {
         let Some(account) = self.accounts.get_mut(&charge.bucket) else { return };
         let is_overdue = account.is_overdue || is_overdue(charge);
@@ -394,7 +404,7 @@ impl AccountShard {
             return;
         }
         if account.is_unverified {
-            // The opened amount is unknown.
+            // The journal may lack records, so the opened amount is unknown.
             self.accounts.remove(&charge.bucket);
             return;
         }
@@ -448,6 +458,7 @@ pub struct SavedAccounts {
 }
 
 impl Accounts {
+    /// A copy of what the journal file would hold.
     #[must_use]
     pub fn saved(&self) -> SavedAccounts {
         let mut accounts = Vec::new();

@@ -1,5 +1,8 @@
-//! The state that a member shares with the check of who owns Redis: the check's progress, and the condition
-//! to write into the installation's record.
+//! Shares the check of who owns Redis between the region's main daemon (its *member*) and the store's control
+//! task.
+//!
+//! The member keeps a *record* in Redis that identifies its data folder (its *installation*). The record's
+//! *condition* is the part that changes while the member runs, such as the Raft commit index.
 
 use super::{CheckProgress, Condition, Folder, InstallationBasis, InstallationRefusal, Origin, Record};
 use quorate_quota::amount::Micros;
@@ -40,7 +43,7 @@ impl InstallationCheck {
         });
     }
 
-    /// Waits until Redis has the present condition.
+    /// Waits until the current condition has been written to Redis.
     pub async fn written(&self) {
         let condition = *self.condition.borrow();
         // Cannot fail, because `self` owns the sender.
@@ -56,8 +59,8 @@ impl InstallationCheck {
         self.condition.subscribe()
     }
 
-    /// Notes whether the member is waiting for signs of another daemon, unless the folder is confirmed or
-    /// refused.
+    /// Notes whether the member is waiting to see if another daemon uses Redis. Does nothing once the check
+    /// has passed or failed.
     pub(crate) fn set_watching(&self, is_watching: bool) {
         let (from, to) = match is_watching {
             true => (CheckProgress::Pending, CheckProgress::Watching),
@@ -81,6 +84,7 @@ impl InstallationCheck {
         Record { installation, condition, session: 0, owned_since, written_at: time, replaces }
     }
 
+    /// Notes that the check has passed: the member may use Redis, where `record` replaces the `former` one.
     pub(crate) fn confirm(&self, basis: InstallationBasis, former: Option<Record>, record: Record) {
         let mut folder = lock(&self.folder);
         let is_first = folder.last_written_at.replace(record.written_at).is_none();
@@ -93,6 +97,7 @@ impl InstallationCheck {
         }
     }
 
+    /// The record to write next, with this `condition` and `session`, at Redis' `time`.
     pub(crate) fn next_record(&self, condition: Condition, session: u64, time: Micros) -> Record {
         Record { condition, session, written_at: time, ..lock(&self.record).clone() }
     }

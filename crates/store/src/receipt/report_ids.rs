@@ -1,7 +1,9 @@
-//! The ids of reports, which outlast their receipts because jobs are retried hours later.
+//! Remembers the idempotency ids of usage reports for a day, because the jobs that send reports are retried
+//! hours later.
 //!
-//! The ids have a capacity of their own, and new ones evict the oldest. `report_ids.lua` is the twin of
-//! [`ReportIds`].
+//! The id of an ordinary request is remembered only briefly, in a *receipt*. Report ids have a capacity of
+//! their own, and new ones evict the oldest. Redis packs both into strings called *pages*. `report_ids.lua`
+//! does in Redis what [`ReportIds`] does in memory.
 
 use super::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep};
 use quorate_quota::amount::Micros;
@@ -10,8 +12,8 @@ use std::collections::{HashMap, VecDeque};
 const LIFETIME: Micros = Micros::seconds(86_400);
 /// Redis has one page of report ids for this many pages of receipts.
 const PAGES_PER_PAGE: u32 = 12;
-/// Divides `ReceiptLimits::max` to give the most report ids in the embedded store, where an id takes as much
-/// memory as a receipt.
+/// The embedded store keeps at most `ReceiptLimits::max` divided by this many report ids. There, an id takes
+/// as much memory as a receipt.
 const ROOM_DIVISOR: u64 = 4 * super::OWN_KEY_ROOM;
 
 impl ReceiptLimits {
@@ -30,7 +32,8 @@ pub(super) struct ReportIds {
 }
 
 impl ReportIds {
-    /// Looks up the earlier report with the step's id. Only a step that reads or issues finds one.
+    /// Looks up an earlier report with the id of this receipt `step`. Finds one only if the step reads or
+    /// issues a receipt.
     pub(super) fn find(&self, step: &ReceiptStep, now: Micros) -> Option<FoundReceipt> {
         let looks = matches!(step.action, ReceiptAction::Read | ReceiptAction::Issue);
         (looks && step.kept == ReceiptKept::ForADay).then_some(())?;
@@ -39,7 +42,7 @@ impl ReportIds {
         Some(FoundReceipt { is_same, is_settled: false, age, windows_at: Micros::ZERO })
     }
 
-    /// Records or removes the id of a step whose request was allowed.
+    /// Records the id of an allowed report, or removes it if the `step` revokes the report's receipt.
     pub(super) fn apply(&mut self, step: &ReceiptStep, now: Micros) {
         match (step.kept, step.action) {
             (ReceiptKept::ForADay, ReceiptAction::Revoke) => drop(self.by_id.remove(&step.id)),

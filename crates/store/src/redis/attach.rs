@@ -1,4 +1,11 @@
-//! Establishes a session: takes each shard's meta key, and decides whether the stored data is still valid.
+//! Attaches a daemon to Redis: claims each shard's meta key, and decides whether the stored data is still
+//! valid.
+//!
+//! A *shard* is a single Redis server, or one of the hash slots that hold the buckets in a Redis Cluster. The
+//! *meta key* records which daemon owns the buckets. A *dataset* is the store's data since it was last empty,
+//! and a *session* is one daemon's exclusive use of it. The *member* is the region's main daemon, which votes
+//! in Raft. A *replica* is a further daemon that uses the same Redis. A *standby* is a daemon that takes the
+//! region over if the member fails.
 
 use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::ClockBounds;
@@ -27,8 +34,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
-/// A daemon that has written the meta key within this time counts as alive. A daemon that it has ousted does
-/// not take the buckets back meanwhile.
+/// A daemon that has written the meta key within this time counts as alive. A daemon from which it has taken
+/// the buckets does not take them back meanwhile.
 const ALIVE_WITHIN: Micros = Micros::seconds(5);
 
 /// What this daemon remembers of its last session.
@@ -36,11 +43,12 @@ const ALIVE_WITHIN: Micros = Micros::seconds(5);
 pub(super) struct SessionHistory {
     contender: Contender,
     session: Option<Session>,
-    /// The run id of each shard's server in that session.
+    /// The Redis `run_id` of each shard's server in the last session.
     run_ids: Vec<String>,
     /// Another daemon took the region over while this one was attached.
     ousted: bool,
-    /// On a Redis Cluster: each shard's last session, if the shard had all its calls when the session ended.
+    /// On a Redis Cluster: each shard's last session, if the shard had lost no writes when that ended.
+    /// Unreported usage can still be read from those shards.
     healthy: Vec<Option<Arc<ShardSession>>>,
 }
 
@@ -64,7 +72,8 @@ impl SessionHistory {
     }
 }
 
-/// The ids that a daemon proposes in case it needs a new session or dataset.
+/// What a daemon proposes when it claims a meta key: the ids to use for a new session or dataset, and the
+/// conditions of its claim.
 #[derive(Default)]
 struct SessionBid {
     session: u64,
@@ -73,11 +82,11 @@ struct SessionBid {
     lost: bool,
     /// The daemon does not take the buckets from another daemon that is still alive.
     yields_to_owner: bool,
-    /// Delays a new dataset's start until calls on the previous server have ended.
+    /// How long a new dataset waits before it refills, so that calls on the previous server have ended.
     grace: Micros,
     /// A new dataset needs [consent](crate::Consent), which the daemon lacks.
     may_not_start_data: bool,
-    /// The placement to use if a new dataset starts.
+    /// How a new dataset assigns buckets to shards.
     placement: Placement,
 }
 
@@ -109,7 +118,7 @@ pub(super) async fn attach(
     let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
     let has_ended = history.session.is_some() || state.lost.load(Ordering::SeqCst);
     if history.contender.standby && (has_ended || history.run_ids != run_ids) {
-        // A takeover covers one session on the servers that the standby has checked.
+        // A standby takes over for one session only, and only on the servers that it has checked.
         return Err(CallError::Fenced);
     }
     // Buckets on a server that this daemon has left are stale, even if it returns there. Calls may also still
@@ -122,7 +131,7 @@ pub(super) async fn attach(
     } else {
         Micros::ZERO
     };
-    // Replicas may still spend on a replaced server, and only their gate stops them.
+    // Replicas may still spend on a replaced server, until their last permission there (the gate) expires.
     let has_replicas = state.sharing.expects_replicas.load(Ordering::SeqCst);
     let grace = if has_replicas && state.can_fail_over() { grace.max(FAILOVER_GRACE) } else { grace };
     // If this attempt fails or is cancelled, the next one must still know of the loss.
@@ -182,7 +191,8 @@ async fn begin(
     Ok(attached)
 }
 
-/// Rescues the unreported counts from the `healthy` shards of a lost dataset, for the lease loop to report.
+/// Reads the unreported usage counts from the `healthy` shards of a lost dataset, for the lease loop to
+/// report.
 async fn salvage_usage(
     state: &RedisState,
     healthy: &[Option<Arc<ShardSession>>],
@@ -209,7 +219,8 @@ async fn salvage_usage(
     }
 }
 
-/// Reattaches a standalone daemon to a shard, and accepts whatever data the shard holds.
+/// Reattaches a standalone daemon (one without a cluster or leases) to a shard, and accepts whatever data the
+/// shard holds.
 pub(super) async fn rejoin_shared(shard: &ShardState, connection: &Connection) -> Result<(), CallError> {
     let (history, bid) = (SessionHistory::default(), SessionBid::default());
     let ((sent, received), answer) = attach_shard(shard, &history, connection, &bid).await?;
@@ -253,8 +264,8 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
     connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
 }
 
-/// Takes each shard's meta key in order, so that all end with the same session and dataset. `is_verified`
-/// says that the data is known to have all calls of the last member.
+/// Claims each shard's meta key in order, so that all end with the same session and dataset. `is_verified`
+/// says that the data is known to have all writes of the last member.
 async fn claim_all_shards(
     state: &RedisState,
     history: &SessionHistory,
@@ -310,7 +321,8 @@ async fn claim_all_shards(
     Ok(answers)
 }
 
-/// Whether to discard the data in order to change its placement. Only a member's first session may do so.
+/// Whether to discard the data in order to change how buckets are assigned to shards. Only a member's first
+/// session may do so.
 async fn must_switch_placement(
     state: &RedisState,
     history: &SessionHistory,
@@ -341,7 +353,7 @@ async fn attach_shard(
                 Err(error) => return Err(error),
             }
         }
-        // The planted bug makes all servers and all their runs look the same.
+        // With this bug, which tests plant, all servers and all their runs look the same.
         let blind = planted(Bug::RollbackUndetected);
         let id = |id: &'_ str| if blind { "0".repeat(id.len()) } else { id.to_owned() };
         let (run_id, replication) = (id(&info.run_id), id(&info.replication));
@@ -370,8 +382,8 @@ async fn attach_shard(
     timeout(ABANDON_AFTER, exchange).await.map_err(late)?
 }
 
-/// Checks Redis' clock against the previous daemon's checkpoint. Returns the resumed bounds, or the size of a
-/// clock step as the error. `None` unless the buckets were kept.
+/// Checks Redis' clock against the offset that the previous daemon has stored. Returns the bounds on that
+/// offset, or the size of a clock step as the error. `None` unless the buckets were kept.
 fn resumed_clock(((sent, received), answer): &TimedAnswer) -> Option<Result<ClockBounds, Micros>> {
     let kept = answer.kind == DATA_KEPT && !planted(Bug::RollbackUndetected);
     kept.then(|| {
@@ -392,6 +404,7 @@ fn session_of(state: &RedisState, answers: &[TimedAnswer]) -> Result<Session, Ca
     Ok(Session { nonce: first.session, kept: first.kind == DATA_KEPT, dataset_id: first.dataset_id })
 }
 
+/// The error of a daemon that found no valid data, and may not yet start with empty data.
 fn awaits_consent() -> CallError {
     let why = "Redis has lost its data, and with a standby new data needs a majority of the regions";
     CallError::Unknown(why.to_owned())

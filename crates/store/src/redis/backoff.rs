@@ -9,8 +9,8 @@ pub(super) struct Backoff {
 
 impl Backoff {
     const FIRST: Duration = Duration::from_millis(50);
-    /// The longest pause. It is short because nothing is decided until the member and its replicas have
-    /// retried.
+    /// The longest pause. It is short because the region's daemons decide nothing in Redis until they have
+    /// reconnected.
     const LONGEST: Duration = Duration::from_millis(500);
 
     pub(super) fn new() -> Self {

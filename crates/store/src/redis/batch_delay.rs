@@ -1,4 +1,5 @@
-//! Delays a batch while its worker is still reading requests, so that batches get larger.
+//! Delays a batch of requests for Redis while its worker thread is still reading requests, so that batches
+//! get larger.
 //!
 //! A call costs Redis as much as half a dozen requests. So while a worker still has requests to read, a
 //! shard's batch waits for them. A worker that has none sends at once: no batch ever waits for a timer.
@@ -11,7 +12,7 @@ const ENOUGH: usize = 32;
 /// A batch stops waiting once the worker has queued this many requests for all shards together.
 const ARRIVALS_MAX: usize = 192;
 
-/// Counts the requests that one handle has queued for all shards.
+/// Counts the requests that one worker thread has queued, for all shards of Redis together.
 #[derive(Clone, Default)]
 pub(super) struct Arrivals(Arc<AtomicUsize>);
 
@@ -28,7 +29,7 @@ impl Arrivals {
 /// Decides for one shard whether its next batch waits.
 pub(super) struct BatchDelay {
     arrivals: Arrivals,
-    /// The count of arrivals when the batch began to wait.
+    /// The worker's count of queued requests when the batch began to wait.
     began: Option<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Batches requests into calls, and enforces their timeout.
+//! Batches rate-limit requests into calls of a Redis script, and enforces their timeout.
 //!
 //! A request that finds the connection and its worker idle is sent at once. Requests that arrive during a
 //! call share the next one. They wait for it while Redis keeps answering, until [`Waiter::send_by`].
@@ -31,12 +31,12 @@ const CALLS_MAX: usize = 2;
 /// A queued request.
 pub(super) struct QueuedTake {
     pub(super) take: Take,
-    /// The placement by which the request was routed to this shard.
+    /// The rule by which the request was routed to this shard of a Redis Cluster.
     pub(super) placement: Placement,
     pub(super) waiter: Waiter,
 }
 
-/// The task that waits for a request's answer.
+/// The channel to the task that waits for a request's answer, and the deadline for sending the request.
 pub(super) struct Waiter {
     pub(super) send_by: Instant,
     pub(super) reply: oneshot::Sender<BatchOutcome<Taken>>,
@@ -53,12 +53,12 @@ struct PendingCall {
     live: Arc<LiveConnection>,
     sent_at: Instant,
     timeout: CallTimeout,
-    /// The waiters of each script's requests, in order. `None` once the call has timed out and they have
-    /// failed.
+    /// The tasks that wait for each script's requests, in order. `None` once the call has timed out and they
+    /// have got an error.
     waiters: Option<[Vec<Waiter>; 2]>,
 }
 
-/// The requests for one script.
+/// The requests of one batch that the same Lua script decides.
 struct ScriptBatch {
     batch: TakeBatch,
     takes: Vec<Take>,
@@ -144,8 +144,8 @@ pub(super) async fn run_batcher(
     }
 }
 
-/// Keeps the circuit breaker open while a call is overdue. Ignores calls of earlier sessions, which say
-/// nothing about the current server.
+/// Keeps the circuit breaker open while a call is overdue. Ignores calls to a server that the daemon has
+/// left, which say nothing about the current one.
 fn set_breaker(shard: &ShardState, cell: &ConnectionCell, pending: &mut Vec<PendingCall>) {
     pending.retain(|call| !(call.is_late() && call.live.attached.is_over()));
     shard.set_overdue(cell, pending.iter().any(PendingCall::is_late));
@@ -156,7 +156,7 @@ impl PendingCall {
         self.waiters.is_none()
     }
 
-    /// Fails all waiters if the call has timed out.
+    /// Fails all of the call's requests if it has timed out.
     fn check_timeout(&mut self, stalls: &Stalls, now: Instant) {
         if !self.is_late() && self.timeout.runs_out(stalls, now) {
             self.waiters.take().into_iter().flatten().for_each(|waiters| fail(waiters, StoreError::Unknown));
@@ -206,8 +206,8 @@ impl Waiter {
     }
 }
 
-/// Fills one batch for each script, and leaves the first request that does not fit in `waiting`. Plain
-/// requests always use the shorter script.
+/// Fills one batch for each of the two scripts, and leaves the first request that does not fit in `waiting`.
+/// Requests that charge only token buckets always use the shorter script.
 fn gather(
     shard: &ShardState,
     placement: Placement,
@@ -219,7 +219,8 @@ fn gather(
     let now = Instant::now();
     while let Some(job) = waiting.take().or_else(|| jobs.try_recv().ok()) {
         if job.waiter.reply.is_closed() || job.waiter.send_by <= now || job.placement != placement {
-            // Cancelled or expired before it was sent, or routed for a dataset that is gone.
+            // The request was cancelled, has waited too long, or was routed for data that Redis has since
+            // lost.
             job.waiter.answer(Err(StoreError::Unavailable));
             continue;
         }
@@ -231,7 +232,7 @@ fn gather(
             takes.reserve_exact(expected);
             waiters.reserve_exact(expected);
         }
-        // A full Redis refuses a whole call, unless it only releases permits.
+        // A Redis that is out of memory refuses a whole call, unless it only releases concurrency slots.
         let needs_own_call = batch.would_mix_releases(&job.take) && shard.is_down();
         if !needs_own_call && batch.push(&job.take) {
             takes.push(job.take);

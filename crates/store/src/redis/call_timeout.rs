@@ -1,18 +1,18 @@
 //! Decides when Redis has been silent for too long, without counting the daemon's own stalls.
 //!
 //! A daemon that gets no CPU sends late and reads late, and a Redis on the same host fares no better. So the
-//! timeout is divided into checks, and a check that runs late restarts it. The timeout also grows with the
-//! stalls of the last seconds, because the next stall may hit only Redis. Together these add at most
-//! [`BUSY_MAX`].
+//! daemon checks several times during a timeout, and restarts the timeout if a check runs late. The timeout
+//! also grows with the stalls of the last seconds, because the next stall may hit only Redis. Together these
+//! add at most [`BUSY_MAX`].
 
 use super::timeouts::BUSY_MAX;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The number of checks into which a timeout is divided.
+/// How many times the daemon checks for its own stalls during one timeout.
 const CHECKS: u32 = 4;
-/// A check that runs later than this shows a stall. Timers have a resolution of 1 ms.
+/// A timer that fires later than this shows that the daemon has stalled. Timers have a resolution of 1 ms.
 const DELAY_MAX: Duration = Duration::from_millis(2);
 /// The timeout grows by this multiple of the longest recent stall: a call waits for a CPU several times.
 const STALL_FACTOR: u32 = 8;
@@ -61,7 +61,8 @@ impl CallTimeout {
         self.next_check
     }
 
-    /// Runs the check if it is due, and returns whether the call has timed out.
+    /// Returns whether the call has timed out. Restarts the timeout if the daemon itself has stalled. Does
+    /// nothing before `next_check`.
     pub(super) fn runs_out(&mut self, stalls: &Stalls, now: Instant) -> bool {
         let due = self.next_check;
         if now < due {

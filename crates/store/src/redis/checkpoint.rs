@@ -1,4 +1,5 @@
-//! A checkpoint of Redis' clock offset, stored in the meta key for the next daemon.
+//! A *checkpoint* of the offset between Redis' clock and this machine's. It is stored in Redis (in the *meta
+//! key*) for the next daemon.
 //!
 //! A running daemon detects steps of Redis' clock by comparing it with its own ([`ClockBounds`]). While no
 //! daemon runs, an undetected forward step would refill every bucket. So heartbeats store the offset, and the
@@ -74,7 +75,8 @@ impl ClockCheckpoint {
         self.machine.boot.is_some() && self.machine.boot == machine.boot && self.at <= now
     }
 
-    /// Converts a checkpoint into bounds on this machine's monotonic clock, which reads `now`.
+    /// Converts a checkpoint into bounds on the offset between Redis' clock and this machine's monotonic
+    /// clock, which reads `now`.
     fn bounds(checkpoint: Option<Self>, machine: MachineClocks, now: Micros) -> ClockBounds {
         let Some(Self { machine: earlier, low, high, at }) = checkpoint else {
             return ClockBounds::within(
@@ -90,7 +92,8 @@ impl ClockCheckpoint {
         ClockBounds::within(low + shift - WALL_SKEW_MAX, high + shift + WALL_SKEW_MAX, at - shift)
     }
 
-    /// Checks this daemon's first exchange against the checkpoint, and returns the combined bounds.
+    /// Checks this daemon's first reading of Redis' clock against the checkpoint, and returns the combined
+    /// bounds on the offset.
     ///
     /// # Errors
     /// The least size of the step, if Redis' clock has stepped since the checkpoint.
@@ -102,7 +105,8 @@ impl ClockCheckpoint {
         let mut clock = Self::bounds(checkpoint, machine, received);
         let is_exact = checkpoint.is_some_and(|checkpoint| checkpoint.is_of(machine, received));
         match clock.observe(sent, received, time) {
-            // This machine's wall clock may be ahead instead, and going by it would refill buckets.
+            // Either Redis' clock has stepped back or this machine's wall clock is ahead. Trusting the latter
+            // would refill buckets.
             ClockReading::Consistent if !is_exact && clock.lag() > TOLERANCE => Err(-clock.lag()),
             ClockReading::Consistent => Ok(clock),
             ClockReading::Step(by) => Err(by),

@@ -1,4 +1,6 @@
-//! Bounds on the offset between Redis' clock and the daemon's. Exchanges narrow them and drift widens them.
+//! Tracks a lower and an upper bound on the offset between Redis' clock and the daemon's. Each call that
+//! reads Redis' clock (an *exchange*) narrows the bounds, and drift widens them. *Store time* is the time by
+//! which buckets refill.
 //!
 //! Redis reads `TIME` after a call is sent at `s` and before its answer is received at `r` (both on
 //! [`quorate_clock`]). So the offset lies in `[TIME - r, TIME - s]`. A late answer makes that interval wide,
@@ -10,18 +12,19 @@
 
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 
-/// The largest clock step that the bounds follow, at the speed of drift. A larger step ahead counts as data
-/// loss, because it expires keys. `core.lua` has the same constant.
+/// The largest step ahead of Redis' clock that is tolerated: the bounds then catch up at the speed of drift.
+/// A larger step counts as data loss, because it expires keys. `core.lua` has the same constant.
 pub(super) const TOLERANCE: Micros = Micros::millis(250);
-/// The largest step back that the bounds follow, and how far another server's clock may differ either way.
-/// Keys then expire up to this much earlier in store time, which their margin covers. `core.lua` has the same
-/// constant.
+/// The largest step back of Redis' clock that is tolerated, and how far another server's clock may differ
+/// either way. Keys then expire up to this much earlier in store time, which the margin in their TTL covers.
+/// `core.lua` has the same constant.
 pub(super) const STEP_BACK_MAX: Micros = Micros::seconds(3);
 
 /// The earliest and the latest time, on Redis' clock, at which a call may run.
 pub(super) type TimeRange = (Micros, Micros);
 
-/// The offset was between `low` and `high` when the daemon's clock read `at`.
+/// Bounds on how far Redis' clock is ahead of the daemon's: between `low` and `high`, when the daemon's clock
+/// read `at`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockBounds {
     low: Micros,
@@ -33,7 +36,7 @@ pub(super) struct ClockBounds {
     lead: Micros,
 }
 
-/// How a reading compares with the bounds.
+/// How a reading of Redis' clock compares with the known bounds on its offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClockReading {
     Consistent,
@@ -42,7 +45,8 @@ pub(super) enum ClockReading {
 }
 
 impl ClockBounds {
-    /// The bounds after a first exchange.
+    /// The bounds after the first call, which was `sent` and `received` on the daemon's clock and read Redis'
+    /// `time`.
     pub(super) fn new(sent: Micros, received: Micros, time: Micros) -> Self {
         Self::within(time - received, time - sent, received)
     }
@@ -51,7 +55,8 @@ impl ClockBounds {
         Self { low, high, at, lag: Micros::ZERO, lead: Micros::ZERO }
     }
 
-    /// Narrows the bounds with another exchange. A step leaves them unchanged.
+    /// Narrows the bounds with another reading of Redis' `time`. If the clock has stepped, the bounds stay
+    /// unchanged.
     pub(super) fn observe(&mut self, sent: Micros, received: Micros, time: Micros) -> ClockReading {
         self.follow((self.lead + TOLERANCE).min(STEP_BACK_MAX), (sent, received, time))
     }

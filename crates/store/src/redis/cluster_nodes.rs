@@ -1,7 +1,8 @@
 //! Finds the masters of a Redis Cluster by asking the nodes in the URL, and all nodes that they name.
 //!
-//! Each node has a task, so none waits for another. A look-up asks them all, and `tally` takes a vote over
-//! their slot maps. If a stale map wins, a `MOVED` error reveals that later.
+//! Each node is asked by a task of its own, so none waits for another. A look-up asks them all, and the
+//! module `tally` takes a vote over their slot maps. If a stale map wins, a `MOVED` error reveals that later.
+//! A *shard* is one of the hash slots that hold the buckets.
 
 mod tally;
 
@@ -18,13 +19,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// How long a look-up waits for all nodes. Calls within this time share it, and a later one asks again.
+/// How long a look-up waits for all nodes to answer. Callers within this time share the look-up, and a later
+/// caller asks the nodes again.
 const ROUND: Duration = Duration::from_millis(100);
 /// How long a connection to a node is reused. Each new connection resolves the node's name again.
 const CONNECTION_KEPT_FOR: Duration = Duration::from_secs(3);
 
-/// The last slot map, by the list of nodes in a URL. It is static because a standby's takeover creates a new
-/// store, which must also work while the URL's nodes are down.
+/// The last slot map of each Cluster, keyed by the nodes in its URL. It is static because a standby daemon
+/// creates a new store when it takes over, which must also work while the URL's nodes are down.
 static LAST_MAPS: Mutex<Vec<(Vec<Address>, Arc<SlotMap>)>> = Mutex::new(Vec::new());
 
 pub(super) struct ClusterNodes {
@@ -35,7 +37,7 @@ pub(super) struct ClusterNodes {
 struct PollingState {
     dialer: Arc<Dialer>,
     configured: Vec<Address>,
-    /// When the last round of questions began.
+    /// When the nodes were last asked for their slot maps.
     round: watch::Sender<Option<Instant>>,
     tally: watch::Sender<SlotMapVote>,
 }
@@ -57,7 +59,7 @@ impl ClusterNodes {
         }
     }
 
-    /// The master of each shard.
+    /// The address of each shard's master.
     pub(super) async fn locate(&self) -> Result<Vec<Address>, CallError> {
         let mut tally = self.shared.tally.subscribe();
         let since = self.join_round();

@@ -5,10 +5,11 @@ use quorate_os::tls::ClientFiles;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Stores with this region share their buckets instead of fencing each other. No region file can name it.
+/// The region name of standalone daemons, which share their buckets instead of fencing each other. No
+/// configuration file can use this name.
 pub const STANDALONE_REGION: &str = "all.standalone";
 
-/// Returns the current URL, or why it cannot, without any secret.
+/// Returns the current Redis URL, or an error message that contains no secret.
 pub type UrlSource = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
 
 /// How to reach a region's Redis.
@@ -19,7 +20,7 @@ pub struct RedisConfig {
     pub url: String,
     /// Rereads the URL before each connection, so that a rotated password applies.
     pub url_source: Option<UrlSource>,
-    /// Authorities to trust instead of the system's, and an optional client certificate.
+    /// Certificate authorities to trust instead of the system's, and an optional client certificate.
     pub tls: Option<ClientFiles>,
     /// How long Redis may take to answer a decision.
     pub timeout: Duration,
@@ -27,7 +28,7 @@ pub struct RedisConfig {
     pub cluster: String,
     /// The region's name; part of every key.
     pub region: String,
-    /// How new data is spread over the shards. Matters only on a Redis Cluster.
+    /// How buckets are assigned to shards when Redis starts with empty data. Matters only on a Redis Cluster.
     pub placement: PlacementRule,
 }
 

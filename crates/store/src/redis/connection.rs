@@ -1,7 +1,8 @@
 //! One connection to Redis, and the server's `INFO`.
 //!
-//! A connection never reconnects: fred gets no reconnect policy and one attempt per command. So a call for
-//! one server or session cannot reach another. The owner drops a broken [`Connection`] and opens a new one.
+//! A connection never reconnects: the Redis client library, fred, gets no reconnect policy and one attempt
+//! per command. So a call for one server or session cannot reach another. The owner drops a broken
+//! [`Connection`] and opens a new one.
 
 use super::error::{CallError, classify, is_unreached};
 use super::server_info::ServerInfo;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, timeout};
 
 /// The timeout for connecting, and again for the first command.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The keys that Redis looks at in one step of a search.
+/// The `COUNT` of each `SCAN`: how many keys Redis looks at in one step.
 const SCAN_KEYS: i64 = 1_000;
 /// After a connection attempt has timed out, the host's other addresses are tried first for this long.
 const SILENT_FOR: Duration = Duration::from_secs(60);
@@ -97,7 +98,7 @@ pub(super) async fn dial(config: &Config) -> Result<(Client, ConnectionTask), Ca
     Err(why)
 }
 
-/// The addresses and ports that have been silent within [`SILENT_FOR`], and when.
+/// The addresses and ports on which connecting has timed out within [`SILENT_FOR`], and when.
 fn silent_addresses() -> MutexGuard<'static, BTreeMap<(IpAddr, u16), Instant>> {
     static SILENT: Mutex<BTreeMap<(IpAddr, u16), Instant>> = Mutex::new(BTreeMap::new());
     let mut silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,7 @@
-//! Writes the scripts' numeric constants out where they are used.
+//! Inlines the numeric constants of the Lua scripts, to make them faster.
 //!
 //! Redis runs a script from its first line on each call. Every local that a function uses is then allocated
-//! anew, and makes the search for all others longer.
+//! anew, and slows the look-up of all others.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,8 @@
-//! The control task: opens a session on all shards, has a `keeper` watch each, and opens another when it
-//! ends.
+//! The control task: the background task that keeps a daemon attached to Redis.
+//!
+//! It opens a *session* (the daemon's exclusive use of the data) on all shards, and has a supervisor from
+//! `keeper` watch each shard. When the session ends, it opens another. A *shard* is a single Redis server, or
+//! one of the hash slots that hold the buckets in a Redis Cluster.
 
 use super::attach::{AttachedShard, SessionHistory, attach};
 use super::backoff::Backoff;
@@ -25,7 +28,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 /// How often the task samples keys and memory, and looks up the primaries.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Keeps the store attached, and never returns. `cells` has one element for each shard.
+/// Keeps the store attached to Redis, and never returns. `cells` holds the control task's connection to each
+/// shard.
 pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>], history: SessionHistory) {
     let is_member = !state.sharing.is_replica && !state.is_standalone();
     let control = ControlTask { state, cells, history, backoff: Backoff::new() };
@@ -60,8 +64,8 @@ impl ControlTask<'_> {
                 Err(error) => error,
             };
             self.cells.iter().for_each(|cell| cell.live.store(None));
-            // Detach first. A shard without a session no longer knows when its dataset starts, and the lease
-            // loop reports that time for as long as the store is attached.
+            // Detach first. While the store is attached, the lease loop reports when its data began, and a
+            // shard without a session no longer knows that.
             state.detach(&why);
             for shard in &state.shards {
                 shard.end_session();
@@ -108,6 +112,7 @@ impl ControlTask<'_> {
     }
 }
 
+/// Makes a new session's connections available to calls, and announces the session.
 fn publish(state: &RedisState, cells: &[Arc<ConnectionCell>], shards: &[AttachedShard]) {
     for ((shard, cell), (connection, attached)) in state.shards.iter().zip(cells).zip(shards) {
         *shard.migration() = None;
@@ -126,8 +131,8 @@ fn publish(state: &RedisState, cells: &[Arc<ConnectionCell>], shards: &[Attached
     state.session.send_replace(SessionState::Attached(attached.session));
 }
 
-/// Notes how many masters a Redis Cluster has. A lone master is its own majority, so it is never stopped when
-/// it has been replaced.
+/// Notes how many masters a Redis Cluster has. That matters because a lone master is its own majority, and so
+/// keeps serving after it has been replaced.
 fn note_masters(state: &RedisState) {
     let all = Vec::from_iter(state.shards.iter().filter_map(|shard| shard.attached.borrow().clone()));
     let has_several = all.iter().zip(all.iter().skip(1)).any(|(a, b)| a.address != b.address);

@@ -41,7 +41,8 @@ impl Deployment {
         Ok(Self { servers, dialer })
     }
 
-    /// The number of shards. Each may be on a different server.
+    /// The number of shards (groups of buckets): one, or on a Redis Cluster one for each hash slot in use.
+    /// Each may be on a different server.
     pub(super) fn shards(&self) -> usize {
         match self.servers {
             Servers::Single(_) | Servers::Sentinel { .. } => 1,
@@ -61,7 +62,8 @@ impl Deployment {
         }
     }
 
-    /// See [`sentinel::poll`]. It yields nothing for other topologies.
+    /// Keeps asking the Sentinels for the primary: see [`sentinel::poll`]. Yields nothing if the URL names no
+    /// Sentinels.
     pub(super) fn poll_sentinels<'a>(
         &'a self,
         interval: sentinel::Interval<'a>,

@@ -1,4 +1,5 @@
-//! Dials the servers and Sentinels of one URL, with its TLS and its current login.
+//! Connects to the servers and Sentinels of one Redis URL, with its TLS settings and its current user and
+//! password.
 
 use super::config::RedisConfig;
 use super::connection::{self, Address, ConnectionTask};
@@ -13,7 +14,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Connections that are dialled together share one reading of the certificates, which blocks.
+/// How long the TLS configuration is cached. Reading the certificates blocks, so connections that open
+/// together share one read.
 const TLS_KEPT_FOR: Duration = Duration::from_secs(1);
 
 pub(super) type Dialled = Result<(Client, ConnectionTask), CallError>;

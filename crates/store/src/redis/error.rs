@@ -1,4 +1,7 @@
-//! Classifies server and connection errors by their effect on a call.
+//! Classifies the errors of Redis and its connections by their effect on a call.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. fred is the Redis client library.
 
 use crate::StoreError;
 use fred::error::{Error, ErrorKind};
@@ -13,21 +16,23 @@ pub(super) enum CallError {
     NotPrimary(String),
     /// Sentinel or the Cluster names another primary, although this server may still be serving.
     Replaced,
-    /// Another session owns the buckets, or they are gone.
+    /// Another daemon has taken the buckets over, or they are gone.
     Fenced,
     /// The daemon counts the data as lost.
     Lost(String),
-    /// A replica cannot use the data until its member has attached to it.
+    /// A replica cannot use the data until the region's member has claimed it. The text says what is missing.
     AwaitsMember(&'static str),
-    /// The server lacks a call that it has answered.
+    /// The server has lost a write that it had acknowledged, as after a failover.
     LacksCalls,
-    /// The server has run a call with this number before.
+    /// The server has already run a call with this sequence number.
     Repeated,
-    /// The gate does not admit a replica's edition, or a publication is older than the gate's newest edition.
+    /// A replica has used a version (edition) of the policies that is not in force, or the member has
+    /// published one older than the stored one.
     EditionRefused,
-    /// The replica may not write yet: a recovery is under way, or the member has not admitted it.
+    /// The replica may not write yet: the member is resending lost calls, or has not admitted the replica.
     ReplicaBlocked,
-    /// The server's clock was outside the call's time range: the call was late, or the clock stepped.
+    /// The server's clock was outside the time range in which the call may run: the call was late, or the
+    /// clock stepped.
     Clock,
     /// The connection broke, or the answer was late or malformed. The call may have taken effect.
     Unknown(String),
@@ -39,7 +44,8 @@ impl CallError {
         Self::Refused("the daemon has left this server".to_owned())
     }
 
-    /// The error for an answer from a server that the daemon has left. The next server may lack the call.
+    /// The error for an answer from a server that the daemon has stopped using. The next server may lack the
+    /// call's writes.
     pub(super) fn answered_too_late() -> Self {
         Self::Unknown("it has answered after the daemon had left it".to_owned())
     }

@@ -1,7 +1,10 @@
-//! Sends one batch, remembers it, and finds out what became of it if its answer is lost.
+//! Sends one batch of requests to Redis, and remembers it for resending after a failover. If its answer is
+//! lost, finds out whether Redis has run it.
 //!
-//! A repeated charge of usage without a receipt would count twice. So for a batch with such usage, Redis
-//! keeps a copy of the answer under the writer's key, and the writer stays busy until the answer is known.
+//! Billable usage without an idempotency id would count twice if its caller retried. So for a batch with such
+//! usage, Redis keeps a copy of the answer, from which the daemon can refund it. The copy's key belongs to
+//! the call's *writer*: a numbered series of calls with at most one in flight. The writer stays busy until
+//! the answer is known.
 
 use super::backoff::Backoff;
 use super::connection::ask;
@@ -49,8 +52,8 @@ impl AnsweredBatch {
         &self.sent.takes
     }
 
-    /// Records the call with its `writer`, which keeps it for resending unless it has changed nothing. See
-    /// [`BusyWriter::answered`].
+    /// Remembers the call for resending after a failover, unless it has changed nothing. Returns `false` if
+    /// the daemon has left the server: see [`BusyWriter::answered`].
     fn record(&self, writer: &BusyWriter, on: &ShardSession) -> bool {
         let is_unconditional = |take: &Take| {
             take.charges.iter().any(Charge::is_unconditional)
@@ -79,7 +82,8 @@ impl From<CallError> for BatchFailure {
     }
 }
 
-/// The answer to a call whose requests have already been failed: it came late, or must be fetched.
+/// The answer to a call whose requests have already got an error. It came late, or was lost and must be
+/// fetched from Redis.
 pub(super) enum MissedAnswer {
     Late(AnsweredBatch),
     Lost(Box<LostCall>),
@@ -92,21 +96,24 @@ impl MissedAnswer {
     }
 }
 
+/// A call that Redis may have run, and whose outcome must still be looked up there.
 pub(super) struct LostCall {
     writer: BusyWriter,
-    /// `Ok` has an answer from a server that the daemon has left. `Err` has the requests, whose answer must
-    /// be read from the copy in Redis.
+    /// `Ok` holds an answer from a server that the daemon has stopped using. `Err` holds the requests, whose
+    /// answer must be read from its copy in Redis.
     answer_or_takes: Result<AnsweredBatch, SentTakes>,
 }
 
-/// Gives access to a lane's current connection, across reconnects, for as long as one session lasts.
+/// Gives access to the current connection to one shard, across reconnects, for as long as one session (the
+/// daemon's use of the data) lasts.
 pub(super) struct SessionLane {
     pub(super) shard: Arc<ShardState>,
     pub(super) cell: Arc<ConnectionCell>,
     session: Session,
 }
 
-/// Sends the `batch` of these `takes` on this connection, under that connection's session only.
+/// Sends the encoded `batch` of these `takes` on this connection. Redis refuses it unless that connection's
+/// session still owns the buckets.
 pub(super) async fn take(
     shard: &ShardState,
     live: &LiveConnection,
@@ -183,7 +190,7 @@ fn copy_of(writer: &BusyWriter) -> AnswerCopy {
 }
 
 impl SessionLane {
-    /// Binds the lane to the session of this `live` connection.
+    /// Gives access to the shard's connections for as long as the session of this `live` connection lasts.
     pub(super) fn new(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, live: &LiveConnection) -> Self {
         Self { shard: Arc::clone(shard), cell: Arc::clone(cell), session: live.attached.session }
     }
@@ -205,7 +212,7 @@ impl SessionLane {
     /// Fetches the answer to the `lost` call from Redis, with retries. `None` if Redis has not run the call.
     ///
     /// # Errors
-    /// Nobody can tell any more.
+    /// If it can no longer be determined whether the call has run.
     pub(super) async fn recall(&self, lost: LostCall) -> Result<Option<AnsweredBatch>, CallError> {
         // The call may still be on its way, on the old connection.
         sleep(self.shard.longest_call().to_duration()).await;

@@ -1,8 +1,14 @@
-//! Attaches a replica: it follows the member's dataset, and opens no session.
+//! Attaches a replica to Redis. It uses the data that the region's member owns, and opens no session of its
+//! own.
 //!
-//! Only the member may declare data lost, or move it to another server. A replica answers the member's
-//! recoveries, and writes only while it is in the membership. If the replica doubts the data or the clock, it
-//! waits until the member vouches for them with a new publication, or replaces them.
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. The *meta key* records which daemon owns the buckets. The *membership* is the set of
+//! replicas that may write. In a *recovery*, the member collects and resends the calls that a server has
+//! lost.
+//!
+//! Only the member may declare data lost, or move it to another server. If the replica doubts the data or the
+//! clock, it waits until the member replaces them, or vouches for them with its next *publication* (its
+//! regular write for replicas).
 //!
 //! The member normally puts a replica in the membership. Where no second primary is possible, a replica puts
 //! itself there once the member has been silent for 3 s.
@@ -36,7 +42,7 @@ const POLL_MAX: Duration = Duration::from_millis(2_500);
 /// A shard's meta key, and when the call that read it was sent and answered.
 type MetaReading = (MetaKey, Micros, Micros);
 
-/// Connects to every shard, and joins the member's dataset on each.
+/// Connects to every shard, and on each waits until this replica may use the member's data.
 pub(super) async fn follow(
     state: &RedisState,
     addresses: Vec<Address>,
@@ -69,7 +75,7 @@ async fn join(
 ) -> Result<Arc<ShardSession>, CallError> {
     let (MetaKey { dataset_id, placement, dataset_origin, .. }, ..) = read(shard, connection).await?;
     let keys = SessionKeys::without_session(&shard.prefix, dataset_id).placed(&shard.prefix, placement);
-    // The writers are reused across sessions for as long as the dataset is the same.
+    // The call numbers and remembered calls are reused across sessions, until Redis loses its data.
     let writers = shard.writers().filter(|writers| writers.dataset_id == dataset_id).unwrap_or_else(|| {
         *shard.clock() = None;
         shard.use_writers(Writers::new(state, &keys, None))
@@ -82,7 +88,7 @@ async fn join(
     Ok(Arc::new(ShardSession::new(session, keys, server, (dataset_origin, clock_offset), Some(writers))))
 }
 
-/// Returns once the replica may go on with its session on this connection.
+/// After a reconnect, waits until the replica may go on writing on this connection.
 pub(super) async fn rejoin(
     shard: &ShardState,
     connection: &Connection,
@@ -91,7 +97,8 @@ pub(super) async fn rejoin(
     enrol(shard, connection, &attached.keys, attached.writers.as_ref().ok_or(CallError::Fenced)?).await
 }
 
-/// Answers a recovery if there is one, and returns once the replica is admitted and knows the clock.
+/// Waits until the replica may write, and knows the offset of Redis' clock. Meanwhile takes part in a
+/// recovery, if there is one.
 async fn enrol(
     shard: &ShardState,
     connection: &Connection,
@@ -132,7 +139,8 @@ async fn enrol(
     }
 }
 
-/// Gives the member the calls that a server with these `numbers` lacks. A repeated deposit does no harm.
+/// Leaves in Redis, for the member to resend, the calls that a server with these sequence `numbers` lacks.
+/// Repeating this does no harm.
 async fn deposit(
     connection: &Connection,
     (keys, writers): (&SessionKeys, &Writers),
@@ -172,8 +180,8 @@ pub(super) async fn call(
     decode_enrolment(run_in_time(client, &SCRIPTS.enrol, call).await?)
 }
 
-/// Sets the bounds on the shard's clock, once it can be trusted. `was_recovered` says that the member has
-/// checked this server in a recovery.
+/// Sets the bounds on the offset of the shard's clock, once that clock can be trusted. `was_recovered` says
+/// that the member has checked this server in a recovery.
 async fn set_clock(
     shard: &ShardState,
     connection: &Connection,

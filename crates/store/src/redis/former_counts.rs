@@ -1,5 +1,5 @@
-//! Deletes counts of usage that earlier datasets have left in Redis, as after a failover. Counts of prepaid
-//! credit would never expire.
+//! Deletes the usage counts (totals for billing) that remain in Redis from before a loss of data, as after a
+//! failover. Counts of prepaid credit would never expire.
 
 use super::connection::scan;
 use super::handle::RedisStore;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_quota::amount::Micros;
 use quorate_telemetry::metrics::StoreCall;
 
-/// A stored count begins with its total: see `usage.lua`.
+/// The length of the total with which a stored usage count begins: see `usage.lua`.
 const TOTAL_BYTES: usize = 8;
 
 impl RedisStore {

@@ -1,4 +1,8 @@
 //! The Redis store's public handle, which starts its tasks and routes each operation.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. A *standby* is a daemon that takes the region over if the member fails. A daemon is
+//! *attached* while it has a *session*: the use of the data in Redis. The *control task* keeps it attached.
 
 use super::attach::SessionHistory;
 use super::batch_delay::{Arrivals, BatchDelay};
@@ -65,9 +69,11 @@ impl RedisStore {
         Self::connect_member(config, node, other_daemons, None, None)
     }
 
-    /// Like [`Self::connect_as`], with the same errors, but opens no session that the `check` refuses. The
-    /// `folder` records which server has all data. The store takes over the last member's calls from the
-    /// folder's stop note, and leaves its own there when it is closed.
+    /// Like [`Self::connect_as`], with the same errors, but uses Redis only if the ownership `check` allows
+    /// it.
+    ///
+    /// `folder` is the data folder, which records which server has all data, and its stop note. The store
+    /// reads the last member's calls from that note, and leaves its own there when it is closed.
     pub fn connect_member(
         config: &RedisConfig,
         node: u64,
@@ -84,8 +90,8 @@ impl RedisStore {
         Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
     }
 
-    /// Checks whether Redis would refuse a member on this `folder`, and changes nothing. If not, returns the
-    /// value for [`Folder::silent`].
+    /// Checks whether the ownership check would refuse a member on this data `folder`, and changes nothing.
+    /// If not, returns the value for [`Folder::silent`].
     ///
     /// # Errors
     /// If the configuration is invalid.
@@ -96,8 +102,9 @@ impl RedisStore {
         Ok(installation::preview(&Self::configure(config)?, folder).await)
     }
 
-    /// Like [`Self::connect_as`], with the same errors, for the standby of `node`. It attaches only to the
-    /// servers that it has `seen`, and only if their owner is silent.
+    /// Like [`Self::connect_as`], with the same errors, for the standby that takes over from the member
+    /// `node`. It attaches only to the servers that it has `seen`, and only if the daemon that owns them is
+    /// silent.
     pub fn take_over(
         config: &RedisConfig,
         node: u64,
@@ -116,7 +123,8 @@ impl RedisStore {
         )
     }
 
-    /// Watches the owner of the buckets. Only a standby with a `data_dir` answers recoveries.
+    /// Lets a standby watch the daemon that owns the buckets. Only a standby with a `data_dir` can take part
+    /// in the recovery after a failover.
     ///
     /// # Errors
     /// If the configuration is invalid.
@@ -231,8 +239,8 @@ impl RedisStore {
         Self { shards: Shards { state: Arc::clone(&self.shards.state), lanes: lanes.collect() } }
     }
 
-    /// The assumptions about absent buckets that hold on every shard. Without a session, absent buckets are
-    /// empty.
+    /// When the data began, and whether absent buckets count as full, as far as that holds on every shard.
+    /// Without a session, absent buckets are empty.
     #[must_use]
     pub fn dataset_origin(&self) -> DatasetOrigin {
         let each: Option<Vec<DatasetOrigin>> =
@@ -354,11 +362,11 @@ impl RedisStore {
                     .await
             },
         );
-        // The other shards get their marks even if one fails.
+        // The other shards' counts get their status even if one shard fails.
         join_all(each).await.into_iter().collect()
     }
 
-    /// Uses these accounts, which carry quotas over a loss of Redis' data.
+    /// Sets the accounts on disk, which carry the spending of `split` quotas over a loss of Redis' data.
     pub fn set_accounts(&self, accounts: Arc<Accounts>) {
         // The first call wins.
         let _ = self.shards.state.accounts.set(accounts);
@@ -386,8 +394,9 @@ impl RedisStore {
         self.shards.state.health()
     }
 
-    /// Hands the daemon's remembered calls to a member, and closes all connections of this handle and its
-    /// workers. A replica waits up to `within` for Redis and its member; other daemons ignore that time.
+    /// Closes all connections of this handle and its workers. First hands the daemon's recent calls to a
+    /// member, which can resend them after a failover. A replica waits up to `within` for Redis and its
+    /// member; other daemons ignore that time.
     pub async fn close(&self, within: Duration) {
         stop::close(&self.shards, within).await;
     }

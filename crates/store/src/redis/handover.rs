@@ -1,5 +1,8 @@
-//! A handover: the remembered calls that a daemon leaves at a clean stop, so that a later recovery can resend
-//! them without that daemon.
+//! A *handover*: the recent calls to Redis that a daemon leaves at a clean stop, so that another daemon can
+//! resend them after a failover.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. A *receipt* is the store's record of a request's idempotency id.
 //!
 //! The calls are stored fully encoded, with the source of their scripts. So a member of the next release can
 //! send them too.
@@ -18,9 +21,10 @@ use fred::types::{Key, Value};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// The first byte of a handover.
+/// The format version, which is the first byte of a handover.
 const FORMAT: u8 = 1;
-/// The largest uncompressed size of a handover, twice what a journal may hold. A larger one is damaged.
+/// The largest uncompressed size of a handover, twice what a daemon's remembered calls may take. A larger one
+/// is damaged.
 const UNPACKED_MAX: usize = 320 << 20;
 /// Once a heartbeat has read this many bytes of handovers, it leaves the others to the next heartbeat.
 const COLLECTED_MAX: usize = 16 << 20;
@@ -35,8 +39,10 @@ struct StoredHandover {
     journal: CallJournal<StoredCall>,
 }
 
-/// A call in a handover. Nobody knows yet when it will be resent, and a retry may stand for its first attempt
-/// only while the receipt lasts. So a call with retries is stored both with and without them.
+/// A call in a handover. If it contains callers' retries, it is stored both with and without them.
+///
+/// A retry may be resent in place of its first attempt only while its receipt lasts, and nobody knows yet
+/// when the call will be resent.
 #[derive(Serialize, Deserialize)]
 struct StoredCall {
     without_retries: PackedCall,
@@ -61,8 +67,8 @@ pub(super) struct Handover {
 }
 
 impl Handover {
-    /// Serializes the handover. `keys` and `numbers` are the Redis keys for the daemon's own calls. `None` if
-    /// a call cannot be sent again.
+    /// Serializes the handover. `keys` builds the Redis keys of the daemon's own calls, and `numbers` is the
+    /// key of their sequence numbers. `None` if a call cannot be sent again.
     pub(super) fn encode(&self, keys: &SessionKeys, numbers: &Key) -> Option<Vec<u8>> {
         let mut scripts = Vec::<Script>::new();
         let journal = self.journal.convert(|remembered: &Remembered<AnsweredCall>| {
@@ -98,7 +104,7 @@ impl Handover {
         Some([&[FORMAT], &lz4_flex::block::compress_prepend_size(&bytes)[..]].concat())
     }
 
-    /// `None` if the bytes are damaged, or of a later format.
+    /// Decodes a handover. `None` if the bytes are damaged, or of a later format.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (size, compressed) = lz4_flex::block::uncompressed_size(bytes.strip_prefix(&[FORMAT])?).ok()?;
         let bytes = lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= UNPACKED_MAX)?);
@@ -125,13 +131,13 @@ pub(super) async fn store(client: &Client, key: Key, bytes: Bytes, lasts: Micros
     ask::<Value>(client, "PSETEX", arguments).await.map(drop)
 }
 
-/// Reads what [`store`] has left. It is empty if there is nothing.
+/// Reads the encoded handover under `key`, as [`store`] wrote it. Empty if there is none.
 pub(super) async fn fetch(client: &Client, key: Key) -> Result<Bytes, CallError> {
     Ok(ask::<Option<Bytes>>(client, "GET", vec![Value::Bytes(key.into_bytes())]).await?.unwrap_or_default())
 }
 
-/// Reads the handovers of the `leaving` replicas into the member's journal, at store time `now`. Removes from
-/// `leaving` the replicas that must wait for the next heartbeat.
+/// Reads the handovers of the `leaving` replicas into the member's remembered calls, at store time `now`.
+/// Removes from `leaving` the replicas that must wait for the next heartbeat.
 pub(super) async fn collect(live: &LiveConnection, writers: &Writers, leaving: &mut Vec<u64>, now: Micros) {
     let (mut collected, mut bytes) = (0, 0);
     while let Some(&replica) = leaving.get(collected).filter(|_| bytes < COLLECTED_MAX)

@@ -1,4 +1,9 @@
-//! Watches one shard over its control connection: the session, the daemon's calls, the clock and the server.
+//! Sends heartbeats to one shard of Redis. They check that the daemon still owns the data, that no write is
+//! lost, that the clock has not stepped, and that the server is the same.
+//!
+//! A *shard* is a single Redis server, or one of the hash slots that hold the buckets in a Redis Cluster. The
+//! *meta key* records which daemon owns the buckets. The *member* is the region's main daemon, which votes in
+//! Raft. A *replica* is a further daemon that uses the same Redis.
 
 use super::attach::clock_stepped;
 use super::clock::{ClockReading, TOLERANCE};
@@ -19,13 +24,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-/// How often the task checks the session, the clock and the round-trip time.
+/// The heartbeat interval of every daemon but a replica.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// The heartbeat interval of a replica. It is longer, since one Redis may serve hundreds.
 const REPLICA_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a heartbeat writes the meta key, which shows that the daemon is alive.
+/// One heartbeat in this many writes the meta key, which shows that the daemon is alive.
 const HEARTBEATS_PER_WRITE: u32 = 5;
-/// How often the task rereads `INFO`, unless the server may evict keys: then every heartbeat does.
+/// The task rereads `INFO` once in this many heartbeats. If the server may evict keys, it does so with every
+/// heartbeat.
 const HEARTBEATS_PER_INFO: u32 = 50;
 const REPLICA_HEARTBEATS_PER_INFO: u32 = 10;
 /// A server that is silent for this long is reported down. After [`ABANDON_AFTER`] its connection is dropped.
@@ -78,7 +84,7 @@ pub(super) async fn watch(
     }
 }
 
-/// Sends one heartbeat of the member that writes the meta key.
+/// Sends a single heartbeat of the member, which also writes the meta key.
 pub(super) async fn once(
     state: &RedisState,
     shard: &ShardState,
@@ -110,7 +116,7 @@ struct Heartbeats<'a> {
     state: &'a RedisState,
     shard: &'a ShardState,
     live: &'a LiveConnection,
-    /// Redis has refused the last heartbeat that wrote.
+    /// Redis has refused the last heartbeat that tried to write.
     is_refused: bool,
     /// The time since which Redis has been up without a break, so that replicas could send heartbeats.
     writable_since: Micros,
@@ -190,7 +196,8 @@ impl<'a> Heartbeats<'a> {
         super::scripts::run(&live.client, &SCRIPTS.heartbeat, call).await.and_then(decode_heartbeat)
     }
 
-    /// Asks where a slot is moving. Redis only says so when it has none of a command's keys.
+    /// Finds out to which server the shard's slot is migrating, by reading a key that never exists. Redis
+    /// names the target only when it has none of a command's keys.
     async fn find_target(&self) {
         if self.shard.migration().as_ref().is_some_and(|migration| !migration.knows_target()) {
             let absent = vec![Value::Bytes(self.live.attached.keys.absent().into_bytes())];
@@ -200,8 +207,8 @@ impl<'a> Heartbeats<'a> {
         }
     }
 
-    /// Admits the replicas that apply, and removes those that are silent or have stopped. `now` is the
-    /// store's time.
+    /// Lets the replicas that have asked for it write, and removes those that are silent or have stopped.
+    /// `now` is the store's time.
     async fn update_membership(&self, mut listed: WaitingReplicas, now: Micros) -> Result<(), CallError> {
         let Some(writers) = &self.live.attached.writers else { return Ok(()) };
         if listed.requests_recovery {
@@ -225,8 +232,8 @@ impl<'a> Heartbeats<'a> {
     }
 }
 
-/// Narrows the bounds on Redis' clock with one exchange. A clock step that is too large for the bounds counts
-/// as data loss.
+/// Narrows the bounds on the offset of Redis' clock with one reading of it. A clock step that is too large to
+/// tolerate counts as data loss.
 fn follow_clock(
     shard: &ShardState,
     (sent, received, time): (Micros, Micros, Micros),

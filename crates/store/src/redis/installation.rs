@@ -1,5 +1,7 @@
-//! Checks whose Redis this is before a member attaches, and keeps the record of that up to date.
+//! Checks that this Redis belongs to the daemon's data folder (its *installation*), and keeps the *record* of
+//! that in Redis up to date.
 //!
+//! Only the region's main daemon (its *member*) does this, before it takes the buckets.
 //! [`store::installation`](crate::installation) has the rules. The record is on the first shard.
 
 use super::connection::{CONNECT_TIMEOUT, Connection, scan};
@@ -27,10 +29,11 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often an unchanged record is rewritten. After a failure, `RETRY_INTERVAL` applies.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a search for counts of usage may take.
+/// How long the check may scan Redis for another installation's usage counts.
 const SEARCH_MAX: Duration = Duration::from_secs(2);
 
-/// Returns once the member may open a session. `connections` has one element for each shard.
+/// Waits until the ownership check allows the member to use Redis. `connections` has one element for each
+/// shard.
 pub(super) async fn await_permission(
     state: &RedisState,
     check: &InstallationCheck,
@@ -41,7 +44,7 @@ pub(super) async fn await_permission(
     }
     let (shard, client) = first_shard(state, connections)?;
     let (found, judged) = judge(state, &check.folder(), connections, || check.set_watching(true)).await?;
-    // The log may have caught up during a wait.
+    // Read the folder's state again, since its Raft log may have advanced during a wait.
     let folder = check.folder();
     let basis = match judged {
         Ok(basis) => basis,
@@ -69,7 +72,8 @@ pub(super) async fn await_permission(
         );
     }
     state.lost.fetch_or(discards_data, Ordering::SeqCst);
-    // A member's own record is renewed under its session, which a standby may still have.
+    // The member's own record is rewritten later, under its session. A standby daemon may still own the
+    // buckets now.
     if basis != InstallationBasis::Own {
         decode_recorded(call(client, shard.prefix.replace_record(&found, &record)).await?)?;
     }
@@ -77,8 +81,8 @@ pub(super) async fn await_permission(
     Ok(())
 }
 
-/// Marks a gap in usage in the rightful installation's record: this daemon has admitted requests instead of
-/// that installation's member, and they will never be counted.
+/// Notes in the rightful owner's record that billable usage is missing. This daemon has admitted requests in
+/// place of that owner's member, and they will never be counted.
 async fn record_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     let Some(mut record) = found.traces.record.clone() else { return };
     record.condition.has_unlogged_gap = true;
@@ -89,8 +93,8 @@ async fn record_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     }
 }
 
-/// Judges a `folder` that does not exist yet, and changes nothing. Returns the traces of a daemon that has
-/// stopped, or `None` if Redis is away.
+/// Runs the ownership check for a data `folder` that does not exist yet, and changes nothing. Returns what a
+/// stopped daemon has left in Redis, or `None` if Redis is unreachable.
 pub(super) async fn preview(
     state: &RedisState,
     folder: &Folder,
@@ -108,6 +112,8 @@ pub(super) async fn preview(
     judged.map(|_| Some(found.traces))
 }
 
+/// Waits until any other daemon has proved to be running or stopped, and decides whether `folder` may use
+/// Redis.
 async fn judge(
     state: &RedisState,
     folder: &Folder,
@@ -145,7 +151,7 @@ async fn judge(
     Ok((found, judged))
 }
 
-/// Whether the last session's dataset has a count of usage, as far as a short search can tell.
+/// Whether the data in Redis has any usage count for billing, as far as a short scan can tell.
 async fn has_counts(
     state: &RedisState,
     connections: &[Connection],
@@ -174,7 +180,8 @@ async fn has_key(client: &Client, pattern: String) -> Result<bool, CallError> {
     }
 }
 
-/// Writes a member's record whenever its condition changes. `connections` are those of its session.
+/// Rewrites the installation's record in Redis whenever its content changes. `connections` are those of the
+/// member's session.
 pub(super) async fn keep_record_current(
     state: &RedisState,
     connections: &[Arc<LiveConnection>],

@@ -1,4 +1,9 @@
-//! Keeps one shard in its session through broken connections, restarts, failovers and migrations.
+//! Supervises one shard of Redis, so that the daemon's session survives broken connections, restarts,
+//! failovers and slot migrations.
+//!
+//! A *shard* is a single Redis server, or one of the hash slots that hold the buckets in a Redis Cluster. A
+//! *session* is the daemon's use of the data. The *member* is the region's main daemon, which votes in Raft.
+//! A *replica* is a further daemon that uses the same Redis.
 //!
 //! Each shard has its own supervisor, so the others go on meanwhile. Only the end of the session stops all.
 
@@ -20,6 +25,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+/// Watches one shard, and reconnects to its primary after a fault.
 pub(super) struct ShardSupervisor<'a> {
     state: &'a RedisState,
     index: usize,
@@ -27,8 +33,8 @@ pub(super) struct ShardSupervisor<'a> {
     cells: &'a [Arc<ConnectionCell>],
     /// Receives each shard's primary after every periodic look-up.
     located: watch::Receiver<Vec<Address>>,
-    /// The former server is known to serve no more: it has said that it is no primary, or the member has
-    /// stopped it.
+    /// The shard's former server is known to have stopped serving: it has said that it is no primary, or the
+    /// member has fenced it.
     has_former_stopped: bool,
 }
 
@@ -54,7 +60,8 @@ impl<'a> ShardSupervisor<'a> {
                 return std::future::pending().await;
             };
             drop(connection);
-            // A stopping member can leave its calls on disk, but a replica must wait for the shard.
+            // Make a stopping replica wait for the shard. Unlike a member, it has no disk on which to leave
+            // its calls.
             let _stopping = self.state.sharing.is_replica.then_some(stopping);
             let (since, mut backoff) = (Instant::now(), Backoff::new());
             (connection, attached) = loop {
@@ -96,8 +103,8 @@ impl<'a> ShardSupervisor<'a> {
         &self.state.shards[self.index]
     }
 
-    /// Watches the shard until its connection is of no more use, and returns why. `None` after the daemon's
-    /// last call.
+    /// Watches the shard until its connection is of no more use, and returns why. `None` if the daemon is
+    /// stopping and has made its last call.
     async fn watch(
         &mut self,
         connection: &mut Connection,
@@ -155,6 +162,7 @@ impl<'a> ShardSupervisor<'a> {
         }
     }
 
+    /// Records that the shard is usable again, and lets workers use its server.
     fn note_return(&self, connection: &Connection, attached: &Arc<ShardSession>, since: Instant) {
         let state = self.state;
         self.shard().open(&self.cells[self.index], connection, attached);
@@ -221,7 +229,8 @@ impl<'a> ShardSupervisor<'a> {
     ) -> Result<(), CallError> {
         let (state, shard) = (self.state, self.shard());
         if state.sharing.is_standby {
-            // Its member may be back on the former server, and nothing would stop both from spending.
+            // A standby gives up: the member may be back on the former server, and nothing would stop both
+            // from spending.
             return Err(CallError::Fenced);
         }
         let doubt =
@@ -233,7 +242,8 @@ impl<'a> ShardSupervisor<'a> {
         let resent = call.restore(is_sole_primary).await?;
         self.catch_up(connection, attached).await?;
         if has_moved {
-            // A copy of this server from during the move may have all numbers, and yet lack keys.
+            // A copy of this server from during the migration may have all sequence numbers, and yet lack
+            // keys.
             let live = LiveConnection::new(connection.client.clone(), Arc::clone(attached));
             let renewed = timeout(ABANDON_AFTER, renew_on(shard, &live, None)).await;
             renewed.map_err(|_| CallError::no_answer(ABANDON_AFTER))??;
@@ -242,7 +252,8 @@ impl<'a> ShardSupervisor<'a> {
         call.close(resent).await
     }
 
-    /// Writes the latest liveness to a shard of a Redis Cluster, which has missed renewals while it was away.
+    /// Writes the latest liveness (the deadline of the region's leases) to a shard of a Redis Cluster, which
+    /// has missed renewals while it was down.
     async fn catch_up(&self, connection: &Connection, attached: &Arc<ShardSession>) -> Result<(), CallError> {
         let Some((_, liveness)) = self.state.liveness().filter(|(of, _)| *of == attached.session) else {
             return Ok(());

@@ -1,4 +1,8 @@
-//! The store's operations on one shard.
+//! The store's operations on one shard. A *lane* is one handle's connection and request queue for that shard.
+//!
+//! A *shard* is a single Redis server, or one of the hash slots that hold the buckets in a Redis Cluster. A
+//! *session* is the daemon's use of the data, and the data's *placement* is the rule that assigns buckets to
+//! shards.
 
 use super::batch_delay::Arrivals;
 use super::clock::TimeRange;
@@ -26,7 +30,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The most buckets in one call of the lease loop.
+/// The most buckets in one call for leases or usage counts.
 const BUCKETS_PER_CALL: usize = 256;
 /// How many counts of usage are pipelined in one round trip. Single calls would fall behind a busy Redis.
 const COUNTS_PER_TRIP: usize = 3 * BUCKETS_PER_CALL;
@@ -46,6 +50,7 @@ pub(super) struct Lane {
 }
 
 impl Lane {
+    /// The current connection. Fails if there is none, or it has another session or placement than required.
     pub(super) fn live(&self) -> Result<Arc<LiveConnection>, StoreError> {
         let live = self.cell.live.load_full().ok_or(StoreError::Unavailable)?;
         let is_allowed = self.only_in.is_none_or(|session| session == live.attached.session)
@@ -58,7 +63,8 @@ impl Lane {
         Self { only_placed: Some(placement), ..self.clone() }
     }
 
-    /// Like [`Self::live`], but waits for a worker's first connection, which closely follows the session.
+    /// The current connection, like [`Self::live`]. If a session has just begun, waits for the worker's first
+    /// connection.
     pub(super) async fn connected(&self, until: Instant) -> Result<Arc<LiveConnection>, StoreError> {
         if !self.cell.opened.initialized() && self.shard.attached.borrow().is_some() {
             timeout_at(until, self.cell.opened.wait()).await.map_err(|_| StoreError::Unavailable)?;
@@ -66,13 +72,15 @@ impl Lane {
         self.live()
     }
 
-    /// Marks the session's dataset. A session that kept earlier buckets cannot be marked full.
+    /// Sets a `mark` on the data in Redis, such as that absent buckets count as full. A session that has kept
+    /// earlier buckets cannot set that one.
     pub(super) async fn mark(&self, session: Session, mark: DatasetMark) -> Result<(), StoreError> {
         let live = self.live()?;
         if live.attached.session != session || session.kept && mark == DatasetMark::Full {
             return Err(StoreError::Fenced);
         }
-        // The call need not be remembered, since a recovery restores the mark.
+        // The call need not be remembered for resending, since the recovery after a failover restores the
+        // mark.
         let call = live.attached.keys.heartbeat(META_TTL, Micros::ZERO, mark, None);
         let marked =
             write(&live, &SCRIPTS.heartbeat, call, |answer| Ok((wire::decode_heartbeat(answer)?, None)));
@@ -80,8 +88,8 @@ impl Lane {
         Ok(())
     }
 
-    /// Writes the meta key, with `liveness` if given. The liveness and the returned time are on this shard's
-    /// clock.
+    /// Shows Redis that the daemon is alive, and stores the `liveness` (the deadline of the region's leases)
+    /// if given. The liveness and the returned time are on this shard's clock.
     pub(super) async fn renew(
         &self,
         session: Session,
@@ -129,7 +137,8 @@ impl Lane {
         self.await_call(live, kind, async { decode(run(&live.client, script, call).await?) }).await
     }
 
-    /// Waits for a `call` on `live`. `kind` labels it in metrics.
+    /// Waits for a `call` on the connection `live`, with the timeout for background calls. `kind` labels it
+    /// in metrics.
     pub(super) async fn await_call<T>(
         &self,
         live: &Arc<LiveConnection>,
@@ -152,6 +161,7 @@ impl Lane {
         Ok(time_range.0 - sent)
     }
 
+    /// The range of Redis' time in which a background call that is sent now may run.
     pub(super) fn time_range(&self) -> Result<TimeRange, StoreError> {
         let within = self.shard.background_timeout();
         self.shard.call_range(quorate_clock::now(), within).ok_or(StoreError::Unavailable)
@@ -182,7 +192,8 @@ impl Lane {
         Ok(Unreported { counts: self.read_counts(&live, &buckets).await?, backlog, is_partial: false })
     }
 
-    /// See [`RegionStore::find_counts`](crate::RegionStore::find_counts).
+    /// Runs one step of a scan for this shard's usage counts. See
+    /// [`RegionStore::find_counts`](crate::RegionStore::find_counts).
     pub(super) async fn find_counts(&self, from: KeyCursor, shards: usize) -> Result<CountPage, StoreError> {
         let live = self.live()?;
         let from = from.on(live.attached.generation);
@@ -225,8 +236,8 @@ impl Lane {
                 let live = &live;
                 calls.push(self.await_call(live, StoreCall::Usage, async move {
                     match mark {
-                        // A failover must not bring the counts back. Any other status is simply set again by
-                        // the next report.
+                        // An erasure is remembered for resending, so that no failover brings the counts back.
+                        // The next report sets any other status again.
                         CountStatus::Erased => {
                             write_as_is(live, &SCRIPTS.report, call, wire::decode_time).await.map(drop)
                         }
@@ -240,7 +251,8 @@ impl Lane {
         Ok(())
     }
 
-    /// Runs the `prepares` on this shard. Also returns the time of the first call, on the shard's clock.
+    /// Reads buckets on this shard and shrinks their leases, as the `prepares` say. Also returns the time of
+    /// the first call, on the shard's clock.
     pub(super) async fn prepare(
         &self,
         mut prepares: Vec<Prepare>,
@@ -292,7 +304,7 @@ impl Lane {
     }
 }
 
-/// See [`Lane::renew`].
+/// Does the work of [`Lane::renew`] on the connection `live`.
 pub(super) async fn renew_on(
     shard: &ShardState,
     live: &LiveConnection,
@@ -303,7 +315,7 @@ pub(super) async fn renew_on(
     let is_lost = || shard.lost.load(Ordering::SeqCst);
     let call = live.attached.keys.renew(clock.filter(|_| !is_lost()).ok_or(CallError::Fenced)?, liveness);
     let now = write_as_is(live, &SCRIPTS.renew, call, wire::decode_time).await?;
-    // Another call may have found a loss meanwhile.
+    // Another call may have found a loss of data meanwhile.
     if is_lost() { Err(CallError::Fenced) } else { Ok(now) }
 }
 

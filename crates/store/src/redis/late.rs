@@ -1,4 +1,8 @@
-//! Refunds what Redis has charged for requests that the daemon had already answered without Redis' result.
+//! Refunds the charges of requests that had already timed out or failed, but that Redis turns out to have
+//! run.
+//!
+//! A *receipt* is the store's record of a request's idempotency id. An *unconditional* charge is one that is
+//! taken even if its request is denied.
 
 use super::backoff::Backoff;
 use super::error::CallError;
@@ -10,7 +14,8 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::counted::CountAction;
 use tokio::time::Instant;
 
-/// Refunds a call whose requests were failed before its answer was known. Runs only in the call's session.
+/// Refunds a call whose requests got an error before its answer was known. Gives up if the data has been lost
+/// or taken over since.
 pub(super) async fn refund(lane: SessionLane, answer: MissedAnswer, sent_at: Instant) {
     let refunded = async {
         let answered = match answer {
@@ -81,7 +86,8 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
                 let room = (outcome.cap - outcome.level - outcome.rate.during(age)).or_zero();
                 charge.cost = charge.cost.max(-room);
                 if let Some(slide) = charge.shape.slide() {
-                    // Freeing a later use instead would let that one leave the window early.
+                    // Free the use of that age. Freeing a later one would let tokens leave the sliding window
+                    // early.
                     charge.debt.refund_age = age;
                     charge.cost = if age < slide.span { charge.cost } else { Tokens::ZERO };
                 }
@@ -103,8 +109,8 @@ fn refund_of(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     has_effect.then_some(refund)
 }
 
-/// Whether a request may be refunded when its answer is late. One with a receipt must be refundable in full:
-/// if a part stayed and the receipt went, a retry would repeat that part.
+/// Whether a request may be refunded when its answer is late. A request with a receipt must be refundable in
+/// full: the refund removes the receipt, so a retry would repeat any charge that stayed.
 pub(super) fn is_refundable(take: &Take) -> bool {
     let has_refund =
         take.charges.iter().any(is_refund_or_release) || take.usage.iter().any(|usage| usage.cost < 0);

@@ -1,4 +1,4 @@
-//! Reads how long a few random keys have left.
+//! Samples the TTLs of a few random keys in Redis, to estimate when a full store will have room.
 
 use super::connection::send_command;
 use super::handle::RedisStore;
@@ -26,8 +26,8 @@ impl RedisStore {
     }
 }
 
-/// The lifetime of one random key. `None` on an error, or for one of the region's keys that is neither a
-/// bucket nor a count.
+/// The TTL of one random key. `None` on an error, or if the key is this region's but holds neither a bucket
+/// nor a usage count.
 async fn of_random_key(lane: &Lane) -> Option<KeyLifetime> {
     let live = lane.live().ok()?;
     let key = send_command::<Option<Bytes>>(&live.client, "RANDOMKEY", Vec::new()).await.ok()??;

@@ -1,7 +1,9 @@
-//! [`ReplicaLink`] on Redis. The gate is in every shard's meta key.
+//! [`ReplicaLink`] on Redis: how a region's main daemon (its *member*) and its further daemons (*replicas*)
+//! communicate.
 //!
-//! Editions, bulletins and mailboxes are on the first shard that is not away, so replicas keep getting leases
-//! for the others. All else is on the first shard.
+//! The *gate* says which *editions* (versions of the policies) replicas may use, and is stored on every
+//! shard. Editions, *bulletins* (frequent news) and mailboxes are on the first shard that is up, so replicas
+//! keep getting leases while another is down. All else is on the first shard.
 
 use super::connection::send_command;
 use super::error::CallError;
@@ -31,7 +33,7 @@ use tokio::time::{sleep, timeout};
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `BLPOP` waits.
 const BLOCK_SECONDS: i64 = 3;
-/// How often a daemon that waits for messages looks whether they have moved to another shard.
+/// How often a daemon that waits for messages checks whether the mailboxes have moved to another shard.
 const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The most further messages that the member pops after `BLPOP` has returned one.
 const BACKLOG_PER_CALL: i64 = 64;
@@ -41,7 +43,7 @@ impl RedisStore {
         self.shards.lanes.first().ok_or(StoreError::Unavailable)
     }
 
-    /// The lane of the shard that has the publications and mailboxes, and that shard's index.
+    /// The index of the shard that holds the editions, bulletins and mailboxes, and the connection to it.
     fn link_lane(&self) -> Result<(usize, &Lane), StoreError> {
         self.shards.present().next().ok_or(StoreError::Unavailable)
     }
@@ -140,7 +142,7 @@ impl ReplicaLink for RedisStore {
         for (_, lane) in present {
             others.push(self.publish_on((lane, false), session, publication.as_ref()));
         }
-        // The shards admit a new edition before a replica can read it.
+        // The other shards' gates admit a new edition first, before any replica can read it.
         let reached = 1 + try_join_all(others).await?.len();
         self.publish_on((link, true), session, publication.as_ref()).await?;
         Ok(reached == self.shards.lanes.len())

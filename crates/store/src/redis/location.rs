@@ -62,8 +62,8 @@ impl Location {
 }
 
 impl RedisConfig {
-    /// A text that identifies the servers, database and prefix of the region's keys, without any secret. Data
-    /// folders store it.
+    /// A text that identifies the servers, database and prefix of the region's keys, without any secret. The
+    /// daemon stores it in its data folder.
     ///
     /// # Errors
     /// If the URL is invalid.

@@ -1,7 +1,7 @@
-//! Users and passwords, which may be rotated while the daemon runs.
+//! Redis users and passwords (*logins*), which may be rotated while the daemon runs.
 //!
-//! A service closes a connection whose token has expired. So open connections send `AUTH` with each new
-//! login. Redis leaves a connection as it was if it refuses that.
+//! A managed service closes a connection whose token has expired. So open connections send `AUTH` with each
+//! new login. If Redis refuses that, the connection keeps its former login.
 
 use super::connection::send_command;
 use super::error::CallError;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new connection waits for the logins to be reread, before it uses the last ones.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// How soon a connection repeats a login that was refused. Redis may learn of it later than the file.
+/// How soon a connection retries a login that was refused. The password file may change before Redis does.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(super) struct Logins {
     pub(super) sentinel: Login,
 }
 
-/// Returns the current logins, or why it cannot, without any secret. It may block.
+/// Returns the current logins, or an error message that contains no secret. It may block.
 pub(super) type LoginReader = Arc<dyn Fn() -> Result<Logins, String> + Send + Sync>;
 
 /// The last logins that could be read. They stay in use while their file is missing or half written.
@@ -39,7 +39,7 @@ pub(super) struct LoginSource {
     pub(super) server: LoginRotation,
     pub(super) sentinel: LoginRotation,
     reader: Option<LoginReader>,
-    /// Held while the reader runs.
+    /// Held while the logins are being read.
     read_lock: Arc<tokio::sync::Mutex<()>>,
     /// Why the last read has failed.
     fault: Mutex<Option<String>>,
@@ -155,7 +155,8 @@ impl LoginRotation {
         });
     }
 
-    /// Sends each new login on a connection that has the `current` one. Never returns.
+    /// Sends `AUTH` with each new login on the connection `client`, which begins with the `current` login.
+    /// Never returns.
     pub(super) async fn keep_logged_in(self, client: Client, mut current: Login) {
         let mut changes = self.0.subscribe();
         loop {
@@ -193,7 +194,7 @@ impl LoginRotation {
         })
     }
 
-    /// Changes what is known of a `login` that is still the newest, and wakes no connection.
+    /// Records whether a `login` was accepted or refused, if it is still the newest. Wakes no connection.
     fn note(&self, login: &Login, change: impl FnOnce(&mut RotationState)) {
         self.0.send_if_modified(|state| {
             if state.newest == *login {

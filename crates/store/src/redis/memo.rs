@@ -1,8 +1,10 @@
-//! What a member or a standby must still know after a crash about the servers that it has seen.
+//! The file `redis.json` in the data folder, by which a daemon recognizes a stale Redis server even after its
+//! own crash.
 //!
-//! After a recovery on a new primary, the former primary may still serve a stale copy of the same dataset. So
-//! `redis.json` has each shard's term, which rises with every recovery. A standby also keeps its
-//! [promise](super::standby_promise) there.
+//! After a failover, the region's main daemon (its *member*) resends the lost calls to the new primary, in a
+//! *recovery*. The former primary may still serve a stale copy of the data. So the file has each shard's
+//! *term*, a number that rises with every recovery. A *standby* (the daemon that takes over if the member
+//! fails) also keeps its [promise](super::standby_promise) there.
 
 use super::state::lock;
 use quorate_os::durable;
@@ -16,7 +18,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
 const FILE: &str = "redis.json";
-/// Decisions wait for the disk no longer than this.
+/// How long a write of the file may take. Decisions wait for it, but no longer than this.
 const WRITE_WITHIN: Duration = Duration::from_secs(1);
 
 /// The content of `redis.json`, a stored format. Its maps are keyed by shard.
@@ -32,7 +34,8 @@ struct StoredServerRecord {
     contested: u64,
 }
 
-/// The last session that a standby has seen alive, and its highest term.
+/// The member's session (its use of the data) that a standby has last seen alive, and that session's highest
+/// term.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct WatchedSession {
     pub(super) dataset: u64,
@@ -40,7 +43,8 @@ pub(super) struct WatchedSession {
     pub(super) term: u64,
 }
 
-/// A clean stop as 0.7.0 records it. It is valid for the next start only, and never in a copy of the folder.
+/// A clean stop as release 0.7.0 records it. It is valid for the next start only, and never in a copy of the
+/// data folder.
 #[derive(Clone, Deserialize)]
 struct LegacyStop {
     /// The inode and birth time of the data folder.
@@ -69,7 +73,8 @@ fn write(data_dir: &Path, stored: &StoredServerRecord) -> std::io::Result<()> {
 }
 
 impl ServerRecord {
-    /// Reads the file, and removes the last daemon's stop from it.
+    /// Reads `redis.json` in `data_dir`, and removes from the file any clean stop that release 0.7.0 has
+    /// recorded.
     pub(super) fn open(data_dir: &Path) -> Self {
         let content = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
         let mut stored: StoredServerRecord = serde_json::from_slice(&content).unwrap_or_default();
@@ -88,7 +93,7 @@ impl ServerRecord {
         Some((stop.session, *stop.written_at.get(&shard)?))
     }
 
-    /// The last recorded term of this dataset and shard. A server with a lower term lacks data.
+    /// The last recorded term for this `dataset` id and shard. A server with a lower term lacks data.
     pub(super) fn term(&self, dataset: u64, shard: usize) -> u64 {
         let stored = lock(&self.stored);
         stored.terms.get(&shard).copied().filter(|_| stored.dataset == dataset).unwrap_or(0)
@@ -109,6 +114,7 @@ impl ServerRecord {
         self.save().await;
     }
 
+    /// The member's session that the standby has last seen alive on this shard.
     pub(super) fn watched(&self, shard: usize) -> Option<WatchedSession> {
         lock(&self.stored).watched.get(&shard).copied()
     }

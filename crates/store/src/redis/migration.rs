@@ -1,4 +1,4 @@
-//! Tells whether a slot of a Redis Cluster has arrived with all its keys.
+//! Tells whether a hash slot that migrates within a Redis Cluster has arrived with all its keys.
 //!
 //! Redis moves a slot key by key, and does not record which keys have left. So the keys are all there only if
 //! the move has ended on the same Redis process that was its target at the start.
@@ -9,12 +9,13 @@ use super::server_info::ServerInfo;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The reason for data loss if a slot's migration has ended on its source.
 pub(super) const BROKEN_OFF: &str = "the move of a slot has broken off, and may have taken keys with it";
 const TARGET_REPLACED: &str = "a slot's new master has restarted or was replaced while its keys were moving";
 /// Redis counts its uptime in whole seconds.
 const UPTIME_ERROR: Duration = Duration::from_secs(1);
 
-/// A move of one shard's slot that is under way.
+/// A migration, now under way, of one of the hash slots that hold the buckets.
 pub(super) struct Migration {
     source: ServerInfo,
     noticed_at: Instant,

@@ -1,4 +1,7 @@
-//! Lets a standby watch the owner of a region's buckets, without disturbing it.
+//! Lets a standby watch the daemon that owns a region's buckets, without disturbing it.
+//!
+//! A *standby* is a daemon that takes the region over if its main daemon (the *member*) fails. The *meta key*
+//! records which daemon owns the buckets. A *session* is one daemon's ownership of them.
 
 use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::connection::{Connection, info};
@@ -14,7 +17,7 @@ use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use tokio::time::timeout;
 
-/// A standby's connections to the primaries.
+/// A standby's connections to the Redis primaries, on which it watches the owner of the buckets.
 pub struct OwnerWatch {
     pub(super) state: RedisState,
     pub(super) connections: Vec<Connection>,
@@ -23,7 +26,8 @@ pub struct OwnerWatch {
 /// What a standby has read in the meta keys of its region's Redis.
 #[derive(Clone, Debug)]
 pub struct OwnerObservation {
-    /// The last session and its heartbeat's age. `None` if a new session would not keep the data.
+    /// The last owner of the buckets, and the age of its heartbeat. `None` if a takeover would not keep the
+    /// data.
     pub owner: Option<SessionOwner>,
     /// The run ids of the servers that the standby saw. A takeover attaches to no others.
     pub(super) run_ids: Vec<String>,
@@ -49,8 +53,8 @@ impl OwnerWatch {
         seen.map_err(|error| error.to_string())
     }
 
-    /// Records on disk that the standby is about to take over what was `seen`. Returns false if that fails,
-    /// and the takeover must then not begin.
+    /// Records on disk that the standby is about to take over from the owner that it has `seen`. Returns
+    /// false if that fails, and the takeover must then not begin.
     pub async fn record_takeover(&self, seen: &OwnerObservation) -> bool {
         standby_promise::record_takeover(&self.state.server_record, seen.session).await
     }

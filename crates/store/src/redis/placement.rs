@@ -1,15 +1,16 @@
-//! Which shard of a Redis Cluster has a bucket or a receipt.
+//! The *placement*: the rule that assigns buckets and receipts to the shards (hash slots) of a Redis Cluster.
+//! A *receipt* is the store's record of a request's idempotency id.
 //!
-//! A bucket that is looked up in the wrong shard is absent, and therefore full. So a dataset keeps its
-//! placement for life, every daemon reads that from Redis, and a call runs only under the placement by which
-//! it was routed.
+//! A bucket that is looked up in the wrong shard is absent, and therefore full. So the data keeps its
+//! placement until it is lost, and every daemon reads the placement from Redis. A call runs only under the
+//! placement by which it was routed.
 
 use super::slots::SHARDS;
 use crate::ReceiptStep;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 
-/// What selects a bucket's shard. Both ways are part of the stored format.
+/// Which part of a bucket's id selects its shard. Both choices are part of the stored format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
     /// The first bytes of the bucket's id. A single server always has this placement.
@@ -21,7 +22,7 @@ pub enum Placement {
 }
 
 impl Placement {
-    /// As `store.redis.placement` spells it.
+    /// The placement's name, as `store.redis.placement` spells it.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -53,13 +54,14 @@ impl Placement {
     }
 }
 
-/// Chooses the placement of new data. The default always chooses [`Placement::ByBucket`].
+/// Chooses the placement when Redis starts with empty data. The default always chooses
+/// [`Placement::ByBucket`].
 #[derive(Clone, Copy, Default)]
 pub struct PlacementRule {
-    /// The placement that the operator has asked for. A member that finds data with another one discards that
-    /// data.
+    /// The placement that the operator has asked for. A daemon that starts and finds data with another
+    /// placement discards that data.
     pub chosen: Option<Placement>,
-    /// Applies if the operator has not chosen.
+    /// The placement to use if the operator has not chosen one.
     pub otherwise: Placement,
 }
 

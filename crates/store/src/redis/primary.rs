@@ -1,7 +1,8 @@
-//! Looks out for a failover under Sentinel.
+//! Polls the Sentinels, to notice a failover of the Redis primary.
 //!
-//! A planned failover leaves the old primary writable for several seconds, and breaks no connection. What a
-//! replica counts there after its member has left is lost, so all daemons poll the Sentinels constantly.
+//! A planned failover leaves the old primary writable for several seconds, and breaks no connection. Once the
+//! region's main daemon (its *member*) has moved on, whatever other daemons count on the old primary is lost.
+//! So all daemons poll constantly.
 
 use super::connection::Address;
 use super::deployment::Deployment;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How often a member asks each Sentinel while its primary is silent or gone, since the whole region waits.
 const EAGER_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a member keeps to `EAGER_INTERVAL`: twice Sentinel's default time to suspect a primary.
+/// How long a member keeps polling at `EAGER_INTERVAL`: twice Sentinel's default time to suspect a primary.
 const EAGER_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -29,6 +30,7 @@ pub(super) struct PrimaryWatch {
 }
 
 impl PrimaryWatch {
+    /// Notes whether the current primary is silent or gone. If so, a failover is noticed sooner.
     pub(super) fn set_in_doubt(&self, is_in_doubt: bool) {
         let mut since = self.in_doubt_since();
         *since = is_in_doubt.then(|| since.unwrap_or_else(Instant::now));
@@ -55,8 +57,9 @@ impl PrimaryWatch {
         }
     }
 
-    /// Waits until the Sentinels name a server that is none of these. Leaving a primary that works takes a
-    /// majority, or a stale Sentinel would decide whenever the others are slow.
+    /// Waits until the Sentinels name a primary that is not among these `addresses`. While the current
+    /// primary works, a majority must agree. Otherwise a stale Sentinel would decide whenever the others are
+    /// slow.
     pub(super) async fn moved_from(&self, addresses: &[Address]) {
         let is_other = |verdict: &SentinelMajority| {
             verdict.named.as_ref().is_ok_and(|address| !addresses.contains(address))

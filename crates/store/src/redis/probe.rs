@@ -1,5 +1,5 @@
-//! Tries a server before the daemon attaches. Heartbeats use one key and few commands, so they can succeed
-//! where every decision would fail.
+//! Tests that a Redis server can run decisions, before the daemon uses it. Heartbeats use one key and few
+//! commands, so they can succeed where every decision would fail.
 
 use super::connection::Connection;
 use super::error::CallError;
@@ -8,7 +8,7 @@ use super::timeouts::ABANDON_AFTER;
 use super::wire::{KeyPrefix, decode_probe};
 use tokio::time::timeout;
 
-/// Returns the server's limitations, or an error if it cannot serve decisions.
+/// Returns warnings about what the server does not report or allow, or an error if it cannot serve decisions.
 pub(super) async fn probe(connection: &Connection, prefix: &KeyPrefix) -> Result<Vec<String>, CallError> {
     if connection.info.is_too_old {
         let version = connection.info.version.as_deref().unwrap_or_default();

@@ -1,7 +1,8 @@
-//! Searches Redis for the token buckets of a lowered rate, and lets their keys expire later.
+//! Extends the TTL of the token buckets whose refill rate has been lowered, since they now take longer to
+//! fill.
 //!
-//! That never adds a token and never shortens a lifetime, so it needs no script, session or number. After a
-//! recovery the lease loop searches again.
+//! That never adds a token and never shortens a TTL, so it needs no script, ownership check or sequence
+//! number. After a failover the lease loop scans again.
 
 use super::connection::{scan, send_command};
 use super::error::CallError;
@@ -25,7 +26,7 @@ impl RedisStore {
         let lanes = &self.shards.lanes;
         let Some(lane) = lanes.get(from.shard) else { return Ok(None) };
         let live = match lane.live() {
-            // A shard that is away must not hold up the others.
+            // A shard that is down must not hold up the others.
             Err(_) if lanes.len() > 1 => return Ok(from.next(0, lanes.len())),
             live => live?,
         };
@@ -45,7 +46,7 @@ impl RedisStore {
     }
 }
 
-/// Returns the next cursor of `SCAN`.
+/// Runs one step of `SCAN`, and extends the TTL of the buckets that need it. Returns the next cursor.
 async fn step(client: &Client, pattern: String, slowdowns: &Slowdowns, at: u64) -> Result<u64, CallError> {
     let (next, found) = scan(client, pattern, at, |_| true).await?;
     let due = found.into_iter().filter_map(|(key, value)| {
@@ -56,7 +57,8 @@ async fn step(client: &Client, pattern: String, slowdowns: &Slowdowns, at: u64) 
     Ok(next)
 }
 
-/// `core.lua` has the layout of a `stored` bucket.
+/// The TTL that a `stored` bucket needs after these `slowdowns`, if they concern it. `core.lua` has the
+/// bucket's layout.
 #[expect(clippy::cast_possible_truncation, reason = "a bucket's doubles are integers below 2^53")]
 fn lifetime(mut stored: &[u8], slowdowns: &Slowdowns) -> Option<Micros> {
     let mut next = || stored.try_get_f64_le().ok().map(|number| number as i64);

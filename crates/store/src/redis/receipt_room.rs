@@ -1,9 +1,10 @@
-//! Divides the room for receipts among the shards of a Redis Cluster.
+//! Divides the capacity (*room*) for receipts among the shards of a Redis Cluster. A *receipt* is the store's
+//! record of a request's idempotency id.
 //!
-//! Ids spread evenly, so under placement by bucket each shard has an equal part. A customer's receipts all
-//! lie on one shard, so under placement by customer a shard may use what the others leave. A daemon that
-//! issues receipts reads each shard's use once a second, and the region may exceed its room by that second's
-//! receipts.
+//! If receipts are placed by id, they spread evenly, and each shard has an equal part. If they are placed by
+//! customer, a customer's receipts all lie on one shard, so a shard may use what the others leave. A daemon
+//! that issues receipts reads each shard's use once a second, and the region may exceed its room by that
+//! second's receipts.
 
 use super::placement::Placement;
 use super::scripts::{SCRIPTS, run};
@@ -25,14 +26,15 @@ const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct ReceiptRoom {
-    /// The room that receipts take on each shard. Zero while no request of this daemon needs to know.
+    /// How much of the capacity for receipts each shard uses. Zero while no request of this daemon needs to
+    /// know.
     used: [AtomicU64; SHARDS],
     /// A request has needed `used` since it was last read.
     is_needed: AtomicBool,
 }
 
 impl ReceiptRoom {
-    /// One shard's part of the region's `limits`.
+    /// One shard's part of the region's `limits` on receipts.
     pub(super) fn on_shard(
         &self,
         placement: Placement,
@@ -54,7 +56,8 @@ impl ReceiptRoom {
     }
 }
 
-/// Keeps the used room up to date. `cells` has one element for each shard.
+/// Rereads once a second how much of the capacity for receipts each shard uses. `cells` holds the connection
+/// to each shard.
 pub(super) async fn follow(state: &RedisState, cells: &[Arc<ConnectionCell>]) -> Infallible {
     if state.placement() != Some(Placement::ByCustomer) {
         return std::future::pending().await;

@@ -1,4 +1,10 @@
-//! Runs the member's side of a [recovery](crate::resend::Recovery) on Redis.
+//! Runs a [recovery](crate::resend::Recovery) on Redis: finds the answered calls that a server has lost, and
+//! resends them.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. The member runs the recovery, and replicas *deposit* their missing calls for it in Redis.
+//! Each recovery has a rising number, its *term*. A *standby* is a daemon that takes the region over if the
+//! member fails.
 //!
 //! `recovery.lua` has the steps, [`follow`](super::follow) a replica's side, and
 //! [`standby_promise`](super::standby_promise) the standby's.
@@ -22,11 +28,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const COLLECT_INTERVAL: Duration = Duration::from_millis(20);
-/// A standby cannot have taken over within this time after a heartbeat. It allows for drift.
+/// A standby cannot have taken over within this time after the member's heartbeat. It is `TAKEOVER_AFTER`
+/// less a margin for clock drift.
 const NO_TAKEOVER_WITHIN: Duration = Duration::from_millis(2_900);
 const _: () = assert!(TAKEOVER_AFTER.0 == 3_000_000);
 
-/// A recovery on one shard, whose server has one of the sessions of the member's journal.
+/// A recovery on one shard. Its server's data must be from a session whose calls the member remembers.
 pub(super) struct RedisRecovery<'a> {
     state: &'a RedisState,
     index: usize,
@@ -36,7 +43,7 @@ pub(super) struct RedisRecovery<'a> {
 }
 
 impl<'a> RedisRecovery<'a> {
-    /// Prepares a recovery on `connection`. The member must have left the `session`'s former server.
+    /// Prepares a recovery on `connection`. The member must have stopped using the `session`'s former server.
     pub(super) fn new(
         (state, index): (&'a RedisState, usize),
         (session, writers): (&'a ShardSession, &'a Writers),
@@ -145,7 +152,7 @@ impl<'a> RedisRecovery<'a> {
     async fn resend(&self, calls: &[(u64, Remembered<AnsweredCall>)], now: Micros) -> Result<(), CallError> {
         let encoder = ResendEncoder { keys: &self.session.keys, numbers: &self.writers.key, now };
         encoder.send_again(&self.connection.client, calls).await.map_err(|error| match error {
-            // Unlike a full or busy server's refusal, this would recur for good.
+            // This error would recur on every retry, unlike the refusal of a full or busy server.
             CallError::Refused(why) if why.starts_with("ERR ") => {
                 self.state.declare_lost(&format!("a call cannot be sent again ({why})"))
             }

@@ -1,4 +1,8 @@
-//! Encodes the calls that a server lacks, carries a replica's calls to the member, and resends them.
+//! Encodes and resends the calls that a Redis server has lost in a failover.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. Only the member resends, so a replica leaves its calls for it in Redis, in batches called
+//! *deposits*.
 
 use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
@@ -14,7 +18,7 @@ use futures::stream::{FuturesOrdered, TryStreamExt as _};
 use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
-/// A deposit, one part of a replica's calls for the member, is closed once it has this many bytes.
+/// A deposit (one batch of a replica's calls for the member) takes no more calls once it has this many bytes.
 const DEPOSIT_BYTES: usize = 1 << 20;
 /// The most resent calls in flight. With fewer, a busy machine would wait for each round trip.
 const IN_FLIGHT_MAX: usize = 1_024;
@@ -74,8 +78,8 @@ impl ResendEncoder<'_> {
         Some((SCRIPTS.of_takes(script), call))
     }
 
-    /// Packs a replica's `calls` into deposits, its answer to a recovery. With `None`, the only deposit says
-    /// that the replica has forgotten calls that the server lacks.
+    /// Packs a replica's `calls` into deposits for the member. If `calls` is `None`, returns one deposit,
+    /// which says that the server lacks calls that the replica no longer remembers.
     pub(super) fn deposits(
         &self,
         replica: u64,
@@ -102,7 +106,8 @@ impl ResendEncoder<'_> {
         deposits
     }
 
-    /// Sends `calls` in order, each under its session. Redis works on some while the next are encoded.
+    /// Resends `calls` in order, each under the session whose number is paired with it. Redis works on some
+    /// while the next are encoded.
     pub(super) async fn send_again(
         &self,
         client: &Client,
@@ -126,13 +131,13 @@ impl ResendEncoder<'_> {
 
 async fn send(client: &Client, script: &Script, call: ScriptCall) -> Result<(), CallError> {
     match AnswerReader::open(run_in_time(client, script, call).await?) {
-        // The server has the call already, or a later publication has superseded it.
+        // The server has the call already, or the call publishes policies that a later call has superseded.
         Ok(_) | Err(CallError::Repeated | CallError::EditionRefused) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// An encoded call on its way to another daemon.
+/// A script call, serialized so that another daemon can resend it.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct PackedCall {
     /// The index of the call's script in the accompanying list of scripts.

@@ -1,6 +1,8 @@
-//! Reads the usage that a lost dataset has left on those shards of a Redis Cluster that were healthy.
+//! Reads the unreported billable usage from the healthy shards of a Redis Cluster, after another shard has
+//! lost its data.
 //!
-//! The old keys stay when a new dataset begins, and nobody can charge them any more.
+//! The region then starts over under new keys on all shards. The old keys stay, and nobody can charge them
+//! any more.
 
 use super::connection::{Connection, ask};
 use super::error::CallError;
@@ -12,10 +14,11 @@ use quorate_quota::bucket::BucketId;
 use std::collections::BTreeSet;
 
 const COUNTS_PER_CALL: usize = 1_000;
-/// The most counts read from each of a shard's two sets of unreported counts.
+/// The most usage counts that are read from each of the two sorted sets that list a shard's unreported
+/// counts.
 const COUNTS_MAX: usize = 100_000;
 
-/// The unreported counts of the dataset with these `keys`.
+/// Reads the usage counts under these `keys` that were not yet reported to the Raft log.
 pub(super) async fn counts(
     connection: &Connection,
     keys: &SessionKeys,
@@ -39,7 +42,7 @@ fn elements(answer: Value) -> impl Iterator<Item = Option<Bytes>> {
     answer.into_array().into_iter().map(|value| value.into_bytes().filter(|bytes| !bytes.is_empty()))
 }
 
-/// Decodes a stored count: its total, then its label. See `usage.lua`.
+/// Decodes a stored usage count: its total, then its label. See `usage.lua`.
 #[allow(clippy::cast_possible_truncation)]
 fn decode(bucket: BucketId, mut value: Bytes) -> Option<StoredCount> {
     Some(StoredCount { bucket, total: value.try_get_f64_le().ok()? as i64, label: value })

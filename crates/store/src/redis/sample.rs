@@ -43,7 +43,7 @@ pub(super) async fn update_metrics(
 #[derive(Debug, Default, PartialEq)]
 struct KeySample {
     total_keys: Option<u64>,
-    /// The part of the sampled keys that belongs to this region.
+    /// The fraction of the sampled keys that belongs to this region.
     own_part: Option<f64>,
     /// The size of each sampled key that belongs to this region.
     own_key_bytes: Option<Vec<u64>>,

@@ -12,12 +12,12 @@ use fred::types::scripts::Script;
 use fred::types::{Key, Value};
 use std::sync::LazyLock;
 
-/// Joins files of `scripts/`.
+/// Concatenates the named files of `scripts/`.
 macro_rules! lua {
     ($($file:literal),*) => { concat!($(include_str!(concat!("scripts/", $file, ".lua"))),*) };
 }
 
-/// Joins the files of the script that decides requests, with the `more` files before `take.lua`.
+/// Concatenates the files of the script that decides requests, with the `more` files before `take.lua`.
 macro_rules! take {
     ($($more:literal),*) => {
         lua!(
@@ -27,12 +27,13 @@ macro_rules! take {
     };
 }
 
-/// Joins files after `numbers.lua` and `sequence.lua`, which check and store a call's sequence number.
+/// Concatenates the named files after `numbers.lua` and `sequence.lua`, which check and store a call's
+/// sequence number.
 macro_rules! numbered {
     ($($file:literal),*) => { lua!("numbers", "sequence", $($file),*) };
 }
 
-/// The scripts on Redis' real clock.
+/// All Lua scripts, reading Redis' real clock. Tests assemble them with another clock.
 pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts::with_clock(lua!("clock")));
 
 pub(super) struct Scripts {

@@ -1,4 +1,5 @@
-//! A call of `take.lua`, as the daemon keeps it for its answer and then for sending it again.
+//! A batch of requests sent to `take.lua`, as the daemon keeps it: first to decode its answer, then to resend
+//! it after a failover.
 
 use super::wire::{BatchLayout, decode_take};
 use crate::resend::retry_valid_for;
@@ -40,8 +41,8 @@ impl UnpackedTakes {
         self.sent.takes.iter().zip(&self.taken)
     }
 
-    /// The store time until which all retries in this call can be resent. The call ran `at` that time. `None`
-    /// if it has no retries.
+    /// The store time until which this call may be resent with all of the callers' retries in it. The call
+    /// first ran `at` this time. `None` if it has no retries.
     pub(super) fn retries_until(&self, at: Micros) -> Option<Micros> {
         let lasts = self.requests().filter_map(|(take, taken)| retry_valid_for(take, taken));
         lasts.min().map(|lasts| at + lasts - Micros(1))

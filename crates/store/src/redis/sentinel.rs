@@ -9,7 +9,7 @@ use futures::stream::{self, Stream, StreamExt};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The pause after a Sentinel has failed.
+/// How long to wait before asking a Sentinel again after it has failed.
 const LONG_PAUSE: Duration = Duration::from_secs(2);
 
 /// The primary that a Sentinel names, or why it names none.
@@ -50,7 +50,8 @@ impl Sentinel<'_> {
     }
 }
 
-/// Asks each Sentinel about once per `interval`. After each answer, yields the verdict if there is one.
+/// Asks each Sentinel about once per `interval`. After each answer, yields the primary that most of them
+/// name, once that is decided.
 pub(super) fn poll<'a>(
     dialer: &'a Dialer,
     sentinels: &'a [Address],

@@ -16,14 +16,15 @@ pub(super) struct ServerInfo {
     pub(super) replication: String,
     /// The previous replication id, if the server lists one.
     former_replication: Option<String>,
-    /// The server lists no previous replication id, as it would after a promotion. A changed id is then
-    /// harmless: a first Redis replica connected, or the backlog was freed.
+    /// The server lists no previous replication id, so it was not promoted. A changed replication id is then
+    /// harmless: a first Redis replica has connected, or the backlog was freed.
     pub(super) replication_may_change: bool,
     /// Why the server cannot be used, if it cannot.
     pub(super) unusable: Option<String>,
-    /// A node of a Redis Cluster, and no proxy that imitates one.
+    /// The server is a node of a Redis Cluster, and not a proxy that imitates one.
     pub(super) is_cluster_node: bool,
-    /// Another server copies this one or did so lately, or this one was promoted, or `INFO` does not say.
+    /// The server may have a Redis replica: it has one or had one lately, it was promoted itself, or `INFO`
+    /// does not say.
     pub(super) is_replicated: bool,
     /// The product and its version, such as `Valkey 8.0.1`.
     pub(super) version: Option<String>,

@@ -1,6 +1,7 @@
-//! Converts between store time and the clock of one shard in a Redis Cluster.
+//! Converts between *store time* (the one clock that the store shows its users) and the clock of one shard's
+//! master in a Redis Cluster.
 //!
-//! Only bounds on the offset are known, so each conversion uses the bound that admits less.
+//! Only bounds on the offset are known, so each conversion uses the bound that admits fewer requests.
 
 use super::state::{RedisState, ShardState};
 use crate::{Charge, Take};
@@ -67,8 +68,8 @@ impl ShardClock {
         }
     }
 
-    /// Converts the time of an initial level to the shard's clock. Times on the daemon's clock are converted
-    /// later, when the call is sent.
+    /// Converts the time at which an absent bucket has its `initial` level to the shard's clock. Times on the
+    /// daemon's clock are converted later, when the call is sent.
     pub(super) fn initial(self, initial: AbsentBucket) -> AbsentBucket {
         let AbsentBucket::Level(from) = initial else { return initial };
         AbsentBucket::Level(InitialLevel { at: self.latest(from.at), ..from })

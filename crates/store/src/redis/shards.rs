@@ -1,6 +1,8 @@
-//! Spreads the store's operations over the shards of a Redis Cluster.
+//! Spreads the store's operations over the *shards* of a Redis Cluster: the hash slots that hold the buckets.
 //!
-//! A request that lies on one shard is one script, as on a single server. Any other goes `across` shards.
+//! A request whose keys all lie on one shard runs as one script, as on a single server. The module `across`
+//! handles any other. A *lane* is the connection and request queue for one shard. The *placement* is the rule
+//! that assigns buckets to shards. A *receipt* is the store's record of a request's idempotency id.
 
 mod across;
 
@@ -24,7 +26,7 @@ use tokio::time::Instant;
 #[derive(Clone)]
 pub(super) struct Shards {
     pub(super) state: Arc<RedisState>,
-    /// One lane for each shard.
+    /// The connection and request queue for each shard.
     pub(super) lanes: Arc<[Lane]>,
 }
 
@@ -49,7 +51,8 @@ impl Shards {
         self.lanes.first().map_or(Duration::ZERO, |lane| lane.shard.timeout)
     }
 
-    /// The origin of a shard's dataset, with its start in store time. `None` without a session.
+    /// When a shard's data began, in store time, and whether its absent buckets count as full. `None` while
+    /// the daemon is not attached.
     pub(super) fn dataset_origin_of(&self, lane: &Lane) -> Option<DatasetOrigin> {
         let attached = lane.shard.attached.borrow().clone()?;
         let dataset_origin = attached.dataset_origin();
@@ -81,7 +84,7 @@ impl Shards {
         self.take_on((placement, shard), take, until).await
     }
 
-    /// Takes on one shard, and converts times to and from its clock.
+    /// Charges a request on one shard, and converts its times to and from that shard's clock.
     async fn take_on(
         &self,
         (placement, shard): (Placement, usize),
@@ -111,7 +114,7 @@ impl Shards {
             let server = lane.live().map(|live| live.attached.address.to_string());
             match (server, lane.contains(&on_shard).await) {
                 (Ok(server), Ok(answer)) => Ok(Some((indexes, server, answer))),
-                // A shard that only counts keys must not fail a request on the others.
+                // A shard that was asked only for its number of keys must not fail a request on the others.
                 _ if indexes.is_empty() && !buckets.is_empty() => Ok(None),
                 (Err(error), _) | (_, Err(error)) => Err(error),
             }
@@ -127,7 +130,7 @@ impl Shards {
         &self,
         prepares: Vec<Prepare>,
     ) -> Result<(Micros, Vec<Prepared>), StoreError> {
-        // Read before anything is sent.
+        // Read the time before anything is sent, so that leases may count from it.
         let now = self.now();
         let mut merged = vec![Prepared::default(); prepares.len()];
         let placement = self.placement_for(&prepares)?;
@@ -172,19 +175,20 @@ impl Shards {
         session: Session,
         liveness: Option<Liveness>,
     ) -> Result<Micros, StoreError> {
-        // Read before anything is sent.
+        // Read the time before anything is sent, so that the next renewal may count from it.
         let now = self.now();
         liveness.into_iter().for_each(|liveness| self.state.set_liveness(session, liveness));
         let renewed = self.present().map(|(shard, _)| async move {
             let (lane, clock) = self.lane(shard)?;
             lane.renew(session, liveness.map(|liveness| clock.liveness(liveness))).await
         });
-        // The other shards get the liveness even if one fails.
+        // The other shards get the leases' new deadline even if one shard fails.
         join_all(renewed).await.into_iter().try_for_each(|renewed| renewed.map(drop))?;
         Ok(now)
     }
 
-    /// The lanes of the shards that are not [away](RedisState::is_away), with their numbers.
+    /// The lanes of the shards that are not [down](RedisState::is_away), with their indexes. If all are down,
+    /// returns all.
     pub(super) fn present(&self) -> impl Iterator<Item = (usize, &Lane)> + use<'_> {
         let all = self.lanes.iter().enumerate();
         let present = Vec::from_iter(all.clone().filter(|(_, lane)| !lane.shard.is_down()));
@@ -198,14 +202,16 @@ impl Shards {
     }
 }
 
-/// The one shard that has a request's limits, usage and receipt. `None` if the request spans shards.
+/// The one shard that holds all of a request's limits, usage counts and receipt. `None` if the request spans
+/// shards.
 fn only_shard(placement: Placement, take: &Take) -> Option<usize> {
     let home = match take.receipt.as_deref() {
         None => None,
         Some(step) if placement == Placement::ByCustomer && matches!(step.home, ReceiptHome::Alone(_)) => {
             Some(placement.shard_of_receipt(step))
         }
-        // Another attempt under this id may have left the receipts of its parts, which one script would miss.
+        // An earlier attempt with this id may have spanned shards and left a receipt on each, which one
+        // script would miss.
         Some(_) => return None,
     };
     let buckets = take.charges.iter().map(Charge::bucket).chain(take.usage.iter().map(|usage| usage.bucket));

@@ -1,4 +1,5 @@
-//! The slot map of a Redis Cluster, as one node reports it in `CLUSTER SLOTS`.
+//! The slot map of a Redis Cluster, as one node reports it in `CLUSTER SLOTS`. A *shard* is one of the hash
+//! slots that hold the buckets.
 
 use super::connection::Address;
 use super::error::CallError;
@@ -12,7 +13,7 @@ pub(super) const NODES_MAX: usize = 2 * SHARDS;
 pub(super) struct SlotMap {
     /// The master of each shard.
     pub(super) owners: Vec<Address>,
-    /// The masters, beginning with the owners, and then their replicas.
+    /// The cluster's nodes: the shards' masters, then the other masters, then the Redis replicas.
     pub(super) nodes: Vec<ClusterNode>,
 }
 
@@ -60,7 +61,7 @@ impl SlotMap {
         self.nodes.iter().find(|node| node.address == *address)
     }
 
-    /// Whether both maps have a node's id in common, or neither has any.
+    /// Whether both maps describe the same cluster: they have a node id in common, or neither has any ids.
     pub(super) fn is_same_cluster(&self, other: &Self) -> bool {
         self.ids().any(|id| other.ids().any(|other| other == id))
             || self.ids().chain(other.ids()).next().is_none()

@@ -1,7 +1,8 @@
-//! Maps shards to the hash slots of a Redis Cluster.
+//! Maps the store's *shards* (groups of buckets) to the hash slots of a Redis Cluster.
 //!
-//! A script may touch keys of one slot only. So the store uses a fixed number of evenly spread slots, each
-//! with a meta key and its buckets, which migrate together.
+//! A script may touch keys of one slot only. So the store uses a fixed number of evenly spread slots, one for
+//! each shard. A slot holds its shard's buckets and the key that records their owner, so these migrate
+//! together.
 
 /// The number of shards in a Redis Cluster. Part of the stored format.
 pub(super) const SHARDS: usize = 12;

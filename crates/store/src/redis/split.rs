@@ -1,4 +1,5 @@
-//! Splits a request by shard, derives its dry runs and rollbacks, and merges the answers.
+//! Splits a request by the shards (hash slots) of a Redis Cluster, derives its dry runs and rollbacks, and
+//! merges the answers.
 
 use super::placement::Placement;
 use crate::{Charge, CountCharge, IfLate, Take, TakeCharge, Taken};
@@ -15,7 +16,7 @@ pub(super) struct ShardCharges {
     pub(super) indexes: Vec<usize>,
 }
 
-/// Groups the `wanted` charges, in ascending order of shards.
+/// Groups the request's `wanted` charges by shard, in ascending order of shards.
 pub(super) fn split_by_shard(
     placement: Placement,
     take: &Take,
@@ -29,7 +30,7 @@ pub(super) fn split_by_shard(
 }
 
 impl ShardCharges {
-    /// Builds this shard's part of `take`, without a receipt or usage.
+    /// Builds this shard's part of the request `take`, without its idempotency record or usage counts.
     pub(super) fn select(&self, take: &Take) -> Take {
         let charges = self.indexes.iter().filter_map(|index| take.charges.get(*index).copied());
         Take {
@@ -75,7 +76,7 @@ pub(super) fn scatter<T: Clone>(merged: &mut [T], indexes: &[usize], values: &[T
     }
 }
 
-/// Whether the charge is a refund or releases permits.
+/// Whether the charge is a refund or releases concurrency slots.
 pub(super) fn is_refund_or_release(charge: &Charge) -> bool {
     match charge {
         Charge::Bucket(c) => c.cost < Tokens::ZERO,
@@ -97,8 +98,8 @@ pub(super) fn undo(take: &Take, taken: &Taken) -> Take {
         Charge::Bucket(charge) => {
             let taken = outcome.fits() && charge.debt.debt_max.is_none();
             let cost = if taken { Tokens::ZERO - charge.cost.or_zero() } else { Tokens::ZERO };
-            // Other requests may have opened and spent more of the quota since. The old capacity could not
-            // hold the refund.
+            // Other requests may have raised the quota bucket's capacity and spent more since. The old
+            // capacity could not hold the refund.
             let opened = take.accounts.dataset_id.is_some() && charge.shape.is_windowed();
             let shape =
                 if opened { ReserveShape { cap: Tokens(EXACT_MAX), ..charge.shape } } else { charge.shape };

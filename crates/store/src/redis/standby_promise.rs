@@ -1,10 +1,13 @@
-//! A standby's answer to a recovery: its promise not to go on with the data on a former server.
+//! A standby's promise, after a failover, not to take over on the former Redis server.
 //!
-//! A standby has no calls to hand over. It says that it has never tried to take over the member's session,
-//! and from then on takes over on no server with a lower term. Both facts are on its disk before it answers.
+//! A *standby* is a daemon that takes the region over if its main daemon (the *member*) fails. After a
+//! failover the member resends the lost calls in a *recovery*, which has a rising number, its *term*.
 //!
-//! The member does not wait for this answer if no takeover can have happened: a shard has stored its
-//! heartbeat more recently than a standby waits, and the former primary cannot go on.
+//! The standby answers that it has never tried to take over from this member process (its *session*). From
+//! then on it takes over on no server with a lower term. Both facts are on its disk before it answers.
+//!
+//! The member does not wait for this answer if no takeover can have happened. That is so if a shard has
+//! stored its heartbeat more recently than a standby waits, and the former primary cannot go on.
 
 use super::connection::Connection;
 use super::error::CallError;
@@ -16,8 +19,8 @@ use super::wire::{EnrolStep, MetaKey, SessionKeys, decode_enrolment};
 use crate::Contender;
 use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
 
-/// While the session in `meta` `is_alive`, records its term and answers its recoveries. Otherwise fails if
-/// the server's term is below the recorded one.
+/// Keeps the standby's promise on one shard. While the member's session `is_alive`, records its term and
+/// answers its recoveries. Otherwise fails if the server's term is below the recorded one.
 ///
 /// # Errors
 /// Redis has failed, or the session has left this server.

@@ -1,4 +1,10 @@
-//! The state that the control task and the workers share.
+//! The state of the Redis store that its control task (which keeps it connected) and the worker threads
+//! share.
+//!
+//! A *shard* is a single Redis server, or one of the hash slots that hold the buckets in a Redis Cluster. A
+//! *dataset* is the store's data since it was last empty, and a *session* is one daemon's exclusive use of
+//! it. The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that
+//! uses the same Redis. A *standby* takes over if the member fails.
 
 use super::checkpoint::{ClockCheckpoint, MachineClocks};
 use super::clock::{ClockBounds, TOLERANCE, TimeRange};
@@ -39,17 +45,17 @@ const TWO_MASTERS: &str = "its shards are on two masters; unless the Cluster has
 /// The state of the Redis store that is common to all shards.
 pub(super) struct RedisState {
     pub(super) deployment: Arc<Deployment>,
-    /// One for a single server; several for a Redis Cluster.
+    /// The shards: one for a single server, and several for a Redis Cluster.
     pub(super) shards: Vec<Arc<ShardState>>,
     pub(super) session: watch::Sender<SessionState>,
     /// Set when the daemon stops, before `closed`. Each shard's supervisor holds a receiver until its last
     /// call.
     pub(super) stopping: watch::Sender<bool>,
-    /// Set once the last calls are made. It ends the tasks of all handles.
+    /// Set once the daemon has made its last calls. It ends the tasks of all handles.
     pub(super) closed: watch::Sender<bool>,
     pub(super) server_record: ServerRecord,
     pub(super) stop_note: Arc<StopNote>,
-    /// See [`ShardState::lost`].
+    /// The data in Redis counts as lost. See [`ShardState::lost`].
     pub(super) lost: Arc<AtomicBool>,
     pub(super) metrics: Arc<OnceLock<StoreMetrics>>,
     pub(super) accounts: OnceLock<Arc<Accounts>>,
@@ -63,11 +69,13 @@ pub(super) struct RedisState {
     pub(super) hides_failovers: AtomicBool,
     /// The shards are on two masters of a Redis Cluster.
     pub(super) has_two_masters: AtomicBool,
-    /// An attempt to attach has failed, or a session has ended.
+    /// An attempt to connect and open a session has failed, or a session has ended.
     pub(super) has_failed: AtomicBool,
-    /// See [`RegionStore::salvaged`](crate::RegionStore::salvaged).
+    /// The unreported usage counts that were rescued from a lost dataset, with its id. See
+    /// [`RegionStore::salvaged`](crate::RegionStore::salvaged).
     pub(super) salvaged: Mutex<Option<(u64, Vec<StoredCount>)>>,
-    /// On a Redis Cluster: the last liveness that was written, in store time, and its session.
+    /// On a Redis Cluster: the last liveness (the deadline of the region's leases) that was written, in store
+    /// time, and its session.
     liveness: Mutex<Option<(Session, Liveness)>>,
     /// See [`Self::clock_offset`].
     clock_offset: OnceLock<Micros>,
@@ -79,10 +87,11 @@ pub(super) struct RedisState {
 pub(super) struct StoreSharing {
     pub(super) is_replica: bool,
     pub(super) is_standby: bool,
-    /// See [`OtherDaemons`].
+    /// Replicas may be using the store. See [`OtherDaemons`].
     pub(super) expects_replicas: AtomicBool,
     pub(super) consent: Consent,
-    /// See [`RegionStore::read_note`](crate::RegionStore::read_note).
+    /// The daemon has taken the store back from another, and charges nothing until it calls
+    /// [`RegionStore::read_note`](crate::RegionStore::read_note).
     pub(super) must_read_note: AtomicBool,
     /// When the member sent the last heartbeat that a shard has stored. A standby takes over no sooner than
     /// `TAKEOVER_AFTER` later.
@@ -91,7 +100,7 @@ pub(super) struct StoreSharing {
     pub(super) saw_replication: AtomicBool,
     /// The servers are several masters of a Redis Cluster, which stop serving when they are partitioned.
     pub(super) stops_old_primaries: AtomicBool,
-    /// The shard of the member's last publication.
+    /// The index of the shard on which the member has last published the policies for its replicas.
     pub(super) publication_shard: AtomicUsize,
     /// The connection for blocking reads of this daemon's mailbox, kept here between two reads.
     pub(super) mailbox_connection: tokio::sync::Mutex<Option<(Connection, Arc<ShardSession>)>>,
@@ -110,13 +119,14 @@ impl StoreSharing {
     }
 }
 
-/// The state of one shard: the buckets behind one meta key.
+/// The state of one shard: a single server, or one hash slot of a Redis Cluster.
 pub(super) struct ShardState {
     /// How long Redis may take to answer a decision.
     pub(super) timeout: Duration,
     pub(super) deployment: Arc<Deployment>,
     pub(super) prefix: KeyPrefix,
-    /// The workers' session. It outlives its connections and servers, and ends when the data is lost.
+    /// The session that worker threads use on this shard. It outlives its connections and servers, and ends
+    /// when the data is lost.
     pub(super) attached: watch::Sender<Option<Arc<ShardSession>>>,
     /// Makes the control task send a heartbeat at once.
     pub(super) check_now: Notify,
@@ -133,8 +143,8 @@ pub(super) struct ShardState {
     evicted: Mutex<Option<(String, u64)>>,
     /// Set from when a server says that the shard's slot is moving, until the shard is found elsewhere.
     migration: Mutex<Option<Migration>>,
-    /// The writers of the current dataset and of the previous one. The previous writers' remembered answers
-    /// show the usage that was lost with their dataset.
+    /// The daemon's numbered and remembered calls on the current dataset and on the previous one. The answers
+    /// to the previous calls show the usage that was lost with their dataset.
     writers: Mutex<[Option<Arc<Writers>>; 2]>,
     predecessor: Mutex<Option<ShardAtStop>>,
 }
@@ -145,14 +155,16 @@ pub(super) struct ShardSession {
     pub(super) keys: SessionKeys,
     pub(super) server: ServerInfo,
     pub(super) address: Address,
-    /// Identifies this `ShardSession`. Each later one has a higher number.
+    /// A number that identifies this `ShardSession`. Each later one has a higher number.
     pub(super) generation: u64,
     start: Micros,
     /// How far the server's clock was ahead of the daemon's when the session began.
     pub(super) clock_offset: Micros,
     /// Numbers and remembers the daemon's calls. `None` on a standalone daemon.
     pub(super) writers: Option<Arc<Writers>>,
+    /// Absent buckets count as full.
     full: AtomicBool,
+    /// The daemon has stopped using this server.
     over: AtomicBool,
 }
 
@@ -176,8 +188,8 @@ impl ShardSession {
         Self::new(self.session, self.keys.clone(), (server, address), origin, self.writers.clone())
     }
 
-    /// Whether the daemon has left the server. A sender must compute its call's time range before this check,
-    /// so that the wait returned by [`ShardState::end_session`] covers the call.
+    /// Whether the daemon has stopped using this server. A sender must compute its call's time range before
+    /// this check, so that the wait returned by [`ShardState::end_session`] covers the call.
     pub(super) fn is_over(&self) -> bool {
         self.over.load(Ordering::SeqCst)
     }
@@ -186,7 +198,7 @@ impl ShardSession {
         DatasetOrigin { start: self.start, full: self.full.load(Ordering::SeqCst) }
     }
 
-    /// Notes that Redis has the dataset marked as full: see [`DatasetOrigin::full`].
+    /// Notes that Redis has the mark by which absent buckets count as full: see [`DatasetOrigin::full`].
     pub(super) fn record_mark(&self, is_full: bool) {
         self.full.fetch_or(is_full, Ordering::SeqCst);
     }
@@ -195,12 +207,14 @@ impl ShardSession {
 /// A connection that is verified to reach the session's buckets.
 pub(super) struct LiveConnection {
     pub(super) client: Client,
+    /// The session under which calls on this connection run.
     pub(super) attached: Arc<ShardSession>,
-    /// Tells the owner to drop the connection.
+    /// Tells the task that owns the connection to drop it.
     pub(super) broken: Notify,
     /// Redis has refused `SETRANGE` in a script, so later scripts do not try it.
     pub(super) lacks_setrange: AtomicBool,
-    /// A script has found no receipts of 0.4.0 or older, so later calls leave out the keys of such receipts.
+    /// A script has found no idempotency records in the format of 0.4.0 or older, which had a key each. So
+    /// later calls leave out those keys.
     pub(super) lacks_own_keys: AtomicBool,
 }
 
@@ -211,11 +225,12 @@ impl LiveConnection {
     }
 }
 
-/// Holds a lane's current connection. The control task or a worker task fills it, and calls read it.
+/// Holds a handle's current connection to one shard. The control task or a worker's task fills it, and calls
+/// read it.
 #[derive(Default)]
 pub(super) struct ConnectionCell {
     pub(super) live: ArcSwapOption<LiveConnection>,
-    /// Set by the first connection.
+    /// Set once the first connection has been opened.
     pub(super) opened: SetOnce<()>,
     /// The circuit breaker is open: a call has timed out, and nothing is sent until it completes.
     pub(super) overdue: AtomicBool,
@@ -300,7 +315,7 @@ impl RedisState {
         CallError::Lost(why.to_owned())
     }
 
-    /// Publishes that no shard has a control connection.
+    /// Announces that the store is unusable, because the control task has a connection to no shard.
     pub(super) fn detach(&self, why: &CallError) {
         let now = SessionState::Detached { why: why.to_string() };
         let before = self.session.send_replace(now.clone());
@@ -324,7 +339,7 @@ impl RedisState {
         shard.is_down() && !self.shards.iter().all(|shard| shard.is_down())
     }
 
-    /// The dataset's placement. `None` without a session.
+    /// The rule that assigns the dataset's buckets to shards. `None` without a session.
     pub(super) fn placement(&self) -> Option<Placement> {
         Some(self.shards.first()?.attached.borrow().as_ref()?.keys.placement)
     }
@@ -339,7 +354,8 @@ impl RedisState {
         self.can_fail_over() && !self.sharing.stops_old_primaries.load(Ordering::SeqCst)
     }
 
-    /// Reports the first problem of each kind on any shard. The store is down only if all are.
+    /// The store's condition, with the first problem of each kind on any shard. The store is down only if all
+    /// shards are.
     pub(super) fn health(&self) -> StoreHealth {
         let mut all = StoreHealth::default();
         let (mut addresses, mut limitations) = (BTreeSet::new(), BTreeSet::new());
@@ -411,8 +427,9 @@ impl RedisState {
 }
 
 impl ShardState {
-    /// Counts the data as lost if the server has evicted keys since the last look, and says whether it has.
-    /// An evicted bucket would count as full. Standalone daemons promise no bound.
+    /// Counts the data as lost if the server has evicted keys since the last check, because an evicted bucket
+    /// would count as full. Returns whether it has. Standalone daemons, which promise no bound, ignore
+    /// evictions.
     pub(super) fn check_evictions(&self, info: &ServerInfo) -> bool {
         let before = lock(&self.evicted).replace((info.run_id.clone(), info.evicted));
         let before = before.filter(|(run_id, _)| *run_id == info.run_id);
@@ -422,7 +439,8 @@ impl ShardState {
         has_evicted
     }
 
-    /// How long Redis may take to answer the lease loop. [`Self::longest_call`] covers that too.
+    /// The timeout for calls outside the decision path, such as those for leases. [`Self::longest_call`]
+    /// covers that too.
     pub(super) fn background_timeout(&self) -> Duration {
         self.timeout.max(BACKGROUND_TIMEOUT)
     }
@@ -439,12 +457,14 @@ impl ShardState {
         Some(ClockCheckpoint::new(MachineClocks::read(), (low - now, high - now), now))
     }
 
-    /// See [`ClockBounds::time_range`]. `None` before the first exchange.
+    /// When a call may run on Redis' clock: see [`ClockBounds::time_range`]. `None` until that clock has been
+    /// read.
     pub(super) fn time_range(&self, sent: Micros, within: Duration) -> Option<TimeRange> {
         self.clock().map(|clock| clock.time_range(sent, Micros::from_duration(within)))
     }
 
-    /// See [`ClockBounds::call_range`]. `None` before the first exchange.
+    /// When a call may run, in the form that scripts take: see [`ClockBounds::call_range`]. `None` until
+    /// Redis' clock has been read.
     pub(super) fn call_range(&self, sent: Micros, within: Duration) -> Option<TimeRange> {
         self.clock().map(|clock| clock.call_range(sent, Micros::from_duration(within)))
     }
@@ -485,16 +505,17 @@ impl ShardState {
         lock(&self.predecessor)
     }
 
-    /// The writers of the last dataset.
+    /// The daemon's numbered and remembered calls on the latest dataset.
     pub(super) fn writers(&self) -> Option<Arc<Writers>> {
         lock(&self.writers)[0].clone()
     }
 
-    /// The writers of this dataset, if it is one of the last two.
+    /// The daemon's numbered and remembered calls on this dataset, if it is one of the last two.
     pub(super) fn writers_of(&self, dataset_id: u64) -> Option<Arc<Writers>> {
         lock(&self.writers).iter().flatten().find(|writers| writers.dataset_id == dataset_id).cloned()
     }
 
+    /// Makes `new` the daemon's numbered calls, and keeps those of the previous dataset.
     pub(super) fn use_writers(&self, new: Arc<Writers>) -> Arc<Writers> {
         let [last, before] = &mut *lock(&self.writers);
         if let Some(former) = last.replace(Arc::clone(&new)).filter(|of| of.dataset_id != new.dataset_id) {

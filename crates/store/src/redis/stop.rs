@@ -1,8 +1,12 @@
-//! A clean stop, in which a daemon hands its remembered calls on, so that no recovery needs it afterwards.
+//! A clean stop, in which a daemon hands its recent calls to another daemon. That one can resend them if
+//! Redis loses them in a failover.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis.
 //!
 //! A replica leaves its calls in Redis, and waits until the member has taken them. A member leaves its own,
-//! with those of such replicas, in its [note](crate::StopNote). It also leaves them in Redis for a moment,
-//! for a successor that starts on another data folder.
+//! with those of such replicas, in its [note](crate::StopNote) on disk. It also leaves them in Redis for a
+//! moment, for a successor that starts on another data folder.
 
 use super::error::CallError;
 use super::handover::{self, Handover, ShardAtStop};
@@ -22,15 +26,15 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a member waits for each step of its stop.
 const STEP_WITHIN: Duration = Duration::from_secs(1);
-/// How long Redis keeps a replica's calls for a member that is away. A Redis replica that lags further cannot
-/// be recovered anyway.
+/// How long Redis keeps a stopped replica's calls until the member collects them. A failover to a copy of
+/// Redis that lags further cannot be recovered anyway.
 const KEPT_FOR: Micros = Micros::seconds(60);
-/// How long a replica waits for its member if Redis cannot fail over.
+/// How long a stopping replica waits for the member to collect its calls, if Redis cannot fail over.
 const BRIEF_WAIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Hands the daemon's calls on, and ends the tasks of all handles. A replica waits up to `within` for Redis
-/// and its member, but at least for [`STEP_WITHIN`].
+/// Hands the daemon's recent calls to a member, and ends the tasks of all handles. A replica waits up to
+/// `within` for Redis and its member, but at least for [`STEP_WITHIN`].
 pub(super) async fn close(shards: &Shards, within: Duration) {
     let state = &shards.state;
     let within = if state.sharing.is_replica { within.max(STEP_WITHIN) } else { STEP_WITHIN };
@@ -46,8 +50,8 @@ pub(super) async fn close(shards: &Shards, within: Duration) {
     let _ = timeout(STEP_WITHIN, state.closed.closed()).await;
 }
 
-/// Makes a stopping daemon's last call on one shard: a member's heartbeat, or a replica's handover. After an
-/// error, a replica must find the shard again and repeat this.
+/// Makes a stopping daemon's last call on one shard. A member sends a heartbeat, and a replica hands over its
+/// calls. After an error, a replica must find the shard again and repeat this.
 pub(super) async fn last_call(
     state: &RedisState,
     shard: &ShardState,
@@ -69,6 +73,7 @@ pub(super) async fn last_call(
     Ok(())
 }
 
+/// Stores a stopping replica's calls in Redis, and waits until the member has taken them.
 async fn leave_membership(
     state: &RedisState,
     shard: &ShardState,
@@ -107,7 +112,8 @@ async fn leave_calls(state: &RedisState, index: usize, Lane { shard, cell, .. }:
     let is_of_use =
         |writers: &Writers| !writers.journal().sessions().is_empty() && !state.lost.load(Ordering::SeqCst);
     let Some(writers) = shard.writers().filter(|writers| is_of_use(writers)) else { return };
-    // A member that has never attached has no session. It only passes on calls that are already encoded.
+    // A member that has never reached Redis has no session. It only passes on its predecessor's calls, which
+    // are already encoded.
     let keys = shard.attached.borrow().as_ref().map(|attached| attached.keys.clone());
     let keys = keys.unwrap_or_else(|| SessionKeys::without_session(&shard.prefix, writers.dataset_id));
     let Some(calls) = encode(shard, &keys, &writers) else { return };

@@ -1,8 +1,10 @@
-//! Lets a starting member take over the remembered calls of the last one, if that has stopped cleanly.
+//! Lets a region's main daemon (its *member*) take over the recent calls of its predecessor, if that has
+//! stopped cleanly.
 //!
 //! With those calls the member restores the lost writes of a server that has failed over or restarted in
-//! between. It then continues their sequence numbers, so that a later recovery can also use a Redis replica
-//! from before the stop.
+//! between. It then continues their sequence numbers, so that it can later also complete a Redis replica from
+//! before the stop. A *session* is one member process's use of the data, and `Writers` holds its numbered
+//! calls.
 
 use super::connection::{Address, Connection};
 use super::error::CallError;
@@ -23,7 +25,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
-/// For this long after a member's stop, Redis keeps its calls and no replica admits itself.
+/// For this long after a member's stop, Redis keeps its calls for a successor. Meanwhile no other daemon of
+/// the region may start to write without a member's permission.
 pub(super) const SUCCESSOR_WITHIN: Micros = Micros::seconds(15);
 
 /// Gives each shard the calls that the last member has left in the data folder.
@@ -87,11 +90,12 @@ async fn complete_shard(
     Ok(true)
 }
 
-/// The writers of the last member, if the server with this `meta` key has one of their sessions.
+/// The last member's numbered calls, if the server's data, as its `meta` key describes it, is from one of
+/// their sessions.
 fn predecessor(state: &RedisState, index: usize, meta: &MetaKey) -> Option<Arc<Writers>> {
     let shard = &state.shards[index];
     if state.server_record.last_write(index) == Some((meta.session, meta.written_at)) {
-        // A server with the last write of 0.7.0 has all its calls.
+        // A server that has the last write of a member of release 0.7.0 has all of that member's calls.
         let writers =
             Writers::new(state, &SessionKeys::without_session(&shard.prefix, meta.dataset_id), None);
         writers.journal().begin_session(meta.session);
@@ -102,7 +106,8 @@ fn predecessor(state: &RedisState, index: usize, meta: &MetaKey) -> Option<Arc<W
         .filter(|of| of.dataset_id == meta.dataset_id && of.journal().sessions().contains(&meta.session))
 }
 
-/// The last member's writers, which the `new` session may continue: from the data folder, or else from Redis.
+/// The last member's numbered calls, which the `new` session may continue. They come from the data folder, or
+/// else from Redis.
 pub(super) async fn inherited(
     state: &RedisState,
     shard: &ShardState,
@@ -119,8 +124,8 @@ pub(super) async fn inherited(
     Ok(Handover::decode(&left).map(|handover| Writers::new(state, &new.keys, Some(handover.journal))))
 }
 
-/// Lets a `new` session continue the sequence numbers of the writers that it has inherited. Returns false if
-/// it cannot, as when another session has come in between.
+/// Lets a `new` session continue the sequence numbers that it has inherited from the last member. Returns
+/// false if it cannot, as when another session has come in between.
 pub(super) async fn succeed(
     shard: &ShardState,
     connection: &Connection,

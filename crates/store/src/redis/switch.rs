@@ -1,8 +1,9 @@
-//! Decides which placement new data gets, and whether a member replaces data that has another.
+//! Decides when to change the *placement*: the rule that assigns buckets to the shards (hash slots) of a
+//! Redis Cluster.
 //!
-//! Buckets cannot move between shards, since each shard has its own clock and its own pages of receipts. So a
-//! switch starts a new dataset, like any loss of data. A member switches only when it starts, and only if the
-//! log has all usage.
+//! Buckets cannot move between shards, since each shard has its own clock and its own records of idempotency
+//! ids. So a switch discards the data, like any loss of data. The region's main daemon switches only when it
+//! starts, and only if the Raft log has all billable usage.
 
 use super::connection::{Connection, ask};
 use super::error::CallError;
@@ -12,12 +13,14 @@ use super::wire::{AttachAnswer, DATA_KEPT, SessionKeys};
 use fred::types::Value;
 use futures::future::try_join_all;
 
+/// The placement to use if Redis starts with empty data.
 pub(super) fn for_new_data(state: &RedisState) -> Placement {
     let PlacementRule { chosen, otherwise } = state.placement_rule;
     if state.shards.len() == 1 { Placement::ByBucket } else { chosen.unwrap_or(otherwise) }
 }
 
-/// Whether a member that has just started replaces the data that it has `found` with data placed as `new`.
+/// Whether a daemon that has just started must discard the data that it has `found`, to switch to the
+/// placement `new`.
 pub(super) async fn is_due(
     state: &RedisState,
     connections: &[Connection],
@@ -38,8 +41,8 @@ pub(super) async fn is_due(
     Ok(is_due)
 }
 
-/// Why the data that is `in_use` lacks the placement that the operator has asked for. New data would be
-/// placed as `new`.
+/// A warning for operators, if the placement `in_use` is not the one that they have asked for. New data would
+/// be placed as `new`.
 pub(super) fn limitation(state: &RedisState, in_use: Placement, new: Placement) -> Option<String> {
     (state.placement_rule.chosen == Some(new) && new != in_use).then(|| {
         format!(

@@ -1,4 +1,4 @@
-//! The wire format between the daemon and its scripts: packed little-endian doubles.
+//! The wire format between the daemon and its Lua scripts in Redis: packed little-endian doubles.
 
 mod answers;
 mod batch;

@@ -1,4 +1,5 @@
-//! Maintains a worker thread's own connection, for the session that the control task has published.
+//! Maintains a worker thread's own connection to Redis. It follows the *session* (the daemon's use of the
+//! data on one server) that the store's control task has opened.
 
 use super::backoff::Backoff;
 use super::connection::Connection;
@@ -14,12 +15,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long a check of the session may take.
+/// How long a new connection may take to verify that the daemon still owns the data.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a new connection looks for the next heartbeat.
+/// How often a new connection polls for the owner's next heartbeat, on a server that hides failovers.
 const HEARTBEAT_POLL: Duration = Duration::from_millis(25);
 
-/// Keeps a connection in `cell`.
+/// Keeps a working connection to the `shard` in `cell`, through reconnects and new sessions.
 pub(super) async fn supervise(shard: &ShardState, cell: &ConnectionCell) {
     let mut sessions = shard.attached.subscribe();
     while let Some(attached) = next_session(&mut sessions).await {
@@ -66,7 +67,7 @@ async fn next_session(
     sessions.wait_for(|now| now.as_ref().is_some_and(|now| !now.is_over())).await.ok()?.clone()
 }
 
-/// Waits until the daemon has left the server of `current`.
+/// Waits until the daemon has stopped using the server of the `current` session.
 async fn session_replaced(
     sessions: &mut watch::Receiver<Option<Arc<ShardSession>>>,
     current: &Arc<ShardSession>,

@@ -1,4 +1,9 @@
-//! A daemon's numbered calls on one shard, in one session. [`store::resend`](crate::resend) has the rules.
+//! Numbers a daemon's calls on one Redis shard, and remembers them, so that they can be resent after a
+//! failover. [`store::resend`](crate::resend) has the rules.
+//!
+//! A *writer* is a numbered series of calls with at most one in flight. The *member* is the region's main
+//! daemon, which votes in Raft. A *replica* is a further daemon that uses the same Redis. A *dataset* is the
+//! store's data since it was last empty.
 
 use super::error::CallError;
 use super::scripts::{ScriptCall, run};
@@ -15,12 +20,12 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The memory for a daemon's calls. Each shard has an equal part.
+/// The most memory for a daemon's remembered calls. Each shard has an equal part.
 const MEMORY_BYTES: usize = 32 << 20;
 /// The bytes of memory that a remembered call takes in addition to its arguments.
 const CALL_BYTES: usize = 256;
 
-/// An answered call that has changed Redis.
+/// A call that has changed Redis and was answered, as the daemon remembers it for resending.
 #[derive(Clone)]
 pub(super) enum AnsweredCall {
     Takes(PackedTakes),
@@ -29,7 +34,8 @@ pub(super) enum AnsweredCall {
     Script(&'static Script, ScriptCall),
     /// Another daemon's call, which that daemon has already encoded for resending.
     Encoded(Script, ScriptCall),
-    /// A stopped daemon's call, encoded twice. The first form has its retries, and holds until this time.
+    /// A stopped daemon's call, encoded with and without the callers' retries in it. The first form, with
+    /// them, may be sent until this time.
     WithRetries(Micros, Box<[(Script, ScriptCall); 2]>),
 }
 
@@ -60,7 +66,7 @@ impl resend::Resendable for AnsweredCall {
 
 /// Numbers and remembers a daemon's calls on one shard of one dataset.
 pub(super) struct Writers {
-    /// A random id. For a replica it is also its id in the membership.
+    /// A random id. A replica is also listed under it in the set of replicas that may write.
     pub(super) id: u64,
     pub(super) dataset_id: u64,
     /// The Redis key of this daemon's sequence numbers.
@@ -106,7 +112,7 @@ impl Writers {
         Ok(BusyWriter { writers: Arc::clone(self), sequence })
     }
 
-    /// For each writer, the least number that Redis must have. See
+    /// For each writer, the number of its last answered call, which Redis must have. See
     /// [`CallLog::expected`](resend::CallLog::expected).
     pub(super) fn expected(&self) -> Vec<u64> {
         self.journal().own_calls.expected().filter(|_| !planted(Bug::RollbackUndetected)).collect()
@@ -124,24 +130,26 @@ impl Writers {
         self.journal().term()
     }
 
-    /// Locks the journal. Before asking it which calls a server lacks, the daemon must have left all servers.
+    /// Locks the remembered calls. Before asking which of them a server lacks, the daemon must have stopped
+    /// using all servers.
     pub(super) fn journal(&self) -> MutexGuard<'_, CallJournal<AnsweredCall>> {
         lock(&self.journal)
     }
 }
 
 impl BusyWriter {
-    /// Notes that the server of `on` has run the call, and remembers what it has `changed`, and when.
+    /// Notes that the server of the session `on` has run the call. If the call has `changed` anything,
+    /// remembers it with its time.
     ///
-    /// Returns `false` if the daemon has left that server. The answer must then count as lost, because a
-    /// recovery may have gone without it.
+    /// Returns `false` if the daemon has stopped using that server. The answer must then count as lost,
+    /// because the calls may already have been resent to the next server without this one.
     #[must_use]
     pub(super) fn answered(
         &self,
         on: &ShardSession,
         changed: Option<(Micros, Effect, AnsweredCall)>,
     ) -> bool {
-        // A recovery takes this lock after the daemon has left.
+        // Check under this lock: a recovery takes it only after the daemon has left the server.
         let log = &mut self.writers.journal().own_calls;
         if on.is_over() {
             return false;
@@ -160,9 +168,11 @@ impl Drop for BusyWriter {
     }
 }
 
-/// Runs a writing script other than `take.lua`, with a sequence number. Fails if Redis lacks any of the
-/// daemon's calls. `decode` also returns the call to remember, if one is needed; the script's answer must
-/// then begin with the time.
+/// Runs a writing script other than `take.lua`, with a sequence number. Fails if Redis has lost any of the
+/// daemon's calls.
+///
+/// `decode` returns the result, and the call to remember for resending if that is needed. In that case the
+/// script's answer must begin with the time.
 pub(super) async fn write<T>(
     live: &LiveConnection,
     script: &Script,
@@ -194,7 +204,7 @@ pub(super) async fn write_as_is<T>(
     write(live, script, call, |answer| Ok((decode(answer)?, Some(again)))).await
 }
 
-/// Like [`write_as_is`], for a call that changes the membership or the session.
+/// Like [`write_as_is`], for a call that changes which daemons may write.
 pub(super) async fn write_with_effect(
     live: &LiveConnection,
     script: &'static Script,

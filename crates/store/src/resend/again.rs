@@ -1,5 +1,7 @@
-//! Rewrites answered calls so that resending has the effect that their answers reported, whatever the store
-//! holds.
+//! Rewrites the calls that a store has lost in a failover, before they are sent again.
+//!
+//! The store may hold other data than the first time. So each call is changed to have exactly the effect that
+//! its first answer reported. A *receipt* is the store's record of a request's idempotency id.
 
 use crate::{
     Charge, ChargeOutcome, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptKept, ReceiptOutcome, Take,
@@ -31,6 +33,7 @@ pub fn takes_again<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, ag
     call.into_iter().filter_map(again).collect()
 }
 
+/// Rewrites one request to have the effect that its answer `taken` reported. `None` if it changed nothing.
 fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     let has_receipt = match taken.receipt {
         Some(ReceiptOutcome::Applied) => true,
@@ -58,15 +61,17 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     has_effect.then_some(again)
 }
 
-/// Whether to resend a retry in place of its first attempt, which nobody remembers if its answer was lost.
-/// The retry ran `age` ago. Once the receipt that it has found may have expired, resending could charge
-/// twice.
+/// Whether to resend a caller's retry in place of its first attempt. The daemon does not remember a first
+/// attempt whose answer was lost.
+///
+/// The retry ran `age` ago, and found the first attempt's receipt. Once that receipt may have expired,
+/// resending could charge twice.
 fn stands_for_first(take: &Take, taken: &Taken, age: Micros) -> bool {
     retry_valid_for(take, taken).is_some_and(|lasts| age < lasts) && !planted(Bug::RetryNotResent)
 }
 
-/// For a retry that has found the receipt of its first attempt: how much longer that receipt lasted. For so
-/// long, [`takes_again`] keeps the retry. `None` for any other request.
+/// For a retry that has found the receipt of its first attempt: the remaining lifetime of that receipt.
+/// [`takes_again`] resends the retry only within this time. `None` for any other request.
 #[must_use]
 pub fn retry_valid_for(take: &Take, taken: &Taken) -> Option<Micros> {
     let (Some(step), Some(ReceiptOutcome::Found(found))) = (&take.receipt, taken.receipt) else {
@@ -109,8 +114,8 @@ fn force(charge: &mut Charge, was_taken: bool, outcome: &ChargeOutcome) -> bool 
     }
 }
 
-/// Makes an absent token bucket start at the level that the call's first request found. The bucket may have
-/// expired since, because it would be full without the forgotten charges.
+/// Makes each token bucket that is absent on resending start at the level that the original call found.
+/// Without the lost charges the bucket would have been full, so it may have expired since.
 fn keep_levels(again: &mut Take, taken: &Taken, levels: &mut BTreeMap<BucketId, Tokens>) {
     for pair in again.charges.iter_mut().zip(&taken.outcomes) {
         let (Charge::Bucket(charge), ChargeOutcome::Bucket(outcome)) = pair else { continue };
@@ -122,13 +127,14 @@ fn keep_levels(again: &mut Take, taken: &Taken, levels: &mut BTreeMap<BucketId, 
     }
 }
 
-/// A `Prepare` rewritten for resending. The pool may have heard its first answer, so it leaves no more in the
-/// store than that answer reported.
+/// A [`Prepare`] (the shrinking of a lease), rewritten for resending. The pool may have got tokens back on
+/// the strength of its first answer, so it leaves no more in the store than that answer reported.
 #[derive(Clone, Copy, Debug)]
 pub struct PrepareAgain {
     /// Shrinks the lease, and keeps all tokens that still fit.
     pub prepare: Prepare,
-    /// What the first answer reported: a lease's returned tokens, an allotment's total, or the permits held.
+    /// The amount that the first answer reported: a token bucket's returned tokens, a quota lease's total, or
+    /// the concurrency slots held.
     pub answered: Tokens,
 }
 
@@ -153,7 +159,8 @@ impl PrepareAgain {
         Self { prepare: Prepare { keep, ..prepare }, answered }
     }
 
-    /// Like [`Prepare::apply_to`]. `prepare.lua` is its twin.
+    /// Shrinks the lease of `bucket` like [`Prepare::apply_to`], and then down to what the first answer
+    /// reported. `prepare.lua` does the same in Redis.
     pub fn apply_to(
         &self,
         bucket: &mut Bucket,

@@ -1,7 +1,9 @@
-//! Extracts the latest usage totals from the answers to a daemon's remembered calls.
+//! Recovers billable usage after a loss of data, from the store's answers to the calls that a daemon
+//! remembers.
 //!
-//! Each answer has the total of its count. So the daemons of a region together know what a store had not
-//! reported when it lost its data.
+//! A *usage count* is the total that one bucket has been charged in one window, for billing. Each answer to a
+//! charge has that total. So the daemons of a region together know the totals that the store had not yet
+//! reported to the Raft log.
 
 use super::call_log::{CallLog, Resendable};
 use crate::{Take, Taken, UsageCharge};
@@ -11,10 +13,11 @@ use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The most charges without an answer that are remembered.
+/// The most charges of usage without an answer that a daemon remembers.
 const UNANSWERED_MAX: usize = 16_384;
 
-/// The latest total that one daemon has seen of each count in one dataset. Times are on the store's clock.
+/// The latest total that one daemon has seen of each usage count, since the store was last empty. Times are
+/// on the store's clock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Answers {
     pub dataset_id: u64,
@@ -23,7 +26,7 @@ pub struct Answers {
     pub counts: Vec<(BucketId, LastAnswer)>,
 }
 
-/// The latest total that a daemon has seen of one count.
+/// The latest total that a daemon has seen of one usage count.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct LastAnswer {
     /// The store time of the answer. Zero if no call was answered.
@@ -31,11 +34,12 @@ pub struct LastAnswer {
     pub total: i64,
     #[serde(with = "crate::plain_bytes")]
     pub label: Bytes,
-    /// When a call last stayed without an answer, although it may have counted. Zero if none has.
+    /// When a call on this count last failed without an answer, although the store may have counted it. Zero
+    /// if none has.
     pub failed_at: Micros,
-    /// Never read. It keeps the layout that replicas of 0.7.0 send.
+    /// Never read. It keeps the serialized layout that daemons of release 0.7.0 send.
     pub unused: bool,
-    /// The daemon does not know which of its calls was the last. Only a replica of 0.7.0 sets this.
+    /// The daemon does not know which of its calls was the last. Only daemons of release 0.7.0 set this.
     pub is_order_unknown: bool,
 }
 
@@ -44,7 +48,7 @@ pub struct LastAnswer {
 pub(super) struct Unanswered(VecDeque<(Micros, BucketId)>);
 
 impl Answers {
-    /// Keeps only the `most` latest counts.
+    /// Keeps only the `most` usage counts with the latest calls.
     #[must_use]
     pub fn latest(mut self, most: usize) -> Self {
         let heard_at = |(_, last): &(BucketId, LastAnswer)| last.at.max(last.failed_at);
@@ -66,7 +70,7 @@ impl<C: Resendable> CallLog<C> {
         self.dropped_at = dropped.map(|(at, _)| at).fold(self.dropped_at, Ord::max);
     }
 
-    /// The latest totals among the answers within `span` before the last call.
+    /// The latest total of each usage count, from the answers within `span` before the daemon's last call.
     #[must_use]
     pub fn answers(&self, dataset_id: u64, span: Micros) -> Answers {
         let from = (self.last_at() - span).max(self.dropped_at);
@@ -85,7 +89,8 @@ impl<C: Resendable> CallLog<C> {
 }
 
 fn note_totals(counts: &mut BTreeMap<BucketId, LastAnswer>, take: &Take, taken: &Taken) {
-    // A retry is skipped, and learns the total of a first attempt whose answer was lost.
+    // A retry's charges are skipped, but its answer has the total after a first attempt whose answer was
+    // lost.
     let has_counted = |charge: &UsageCharge| taken.is_skipped() || taken.allowed || charge.is_unconditional;
     for (charge, total) in take.usage.iter().zip(&taken.used) {
         if is_change(charge) && has_counted(charge) {

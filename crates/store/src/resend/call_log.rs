@@ -1,7 +1,9 @@
-//! The sequence numbers of a daemon's calls on one shard, and the recent calls themselves.
+//! Numbers a daemon's calls to one Redis shard, and remembers the recent ones, so that they can be resent
+//! after a failover.
 //!
-//! A *writer* has at most one call in flight, so one number tells which of its calls a store has. A daemon
-//! has as many writers as it has had calls in flight at once.
+//! A *writer* is a numbered series of calls with at most one in flight. So one stored number tells which of a
+//! writer's calls a server has. A daemon has as many writers as it has had calls in flight at once. A
+//! *recovery* finds the calls that a server lacks, and resends them.
 
 use super::answers::Unanswered;
 use crate::{Take, Taken};
@@ -13,7 +15,7 @@ use std::collections::VecDeque;
 /// A call is remembered until another call is answered this much later. An outage has no answers, so the
 /// daemon forgets nothing during one.
 pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
-/// The most writers of a daemon. Each takes 8 bytes in a key that every call reads.
+/// The most writers (concurrent calls) of a daemon. Each takes 8 bytes in a key that every call reads.
 const WRITERS_MAX: usize = 4_096;
 /// The most calls that are remembered as [not run](CallLog::note_not_run).
 const NOT_RUN_MAX: usize = 1_024;
@@ -44,15 +46,16 @@ pub struct SequenceNumber {
     pub number: u64,
 }
 
-/// A call's effect on the membership or the session, which a recovery must know.
+/// Whether a call has changed which daemons may write to the store. A recovery must know that.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     /// The call has only changed data.
     #[default]
     Data,
-    /// The call has admitted these replicas to the membership.
+    /// The call has allowed these replicas (further daemons of the region) to write.
     Admits(Vec<u64>),
-    /// The call has passed the store on to this session, whose member has the former session's calls.
+    /// The call has passed the store on to this session, that of a restarted daemon which holds its
+    /// predecessor's calls.
     BeginsSession(u64),
 }
 
@@ -85,11 +88,12 @@ struct Writer {
 pub struct CallLog<C> {
     writers: Vec<Writer>,
     pub(super) calls: VecDeque<Remembered<C>>,
-    /// The store time of the last call that is forgotten.
+    /// The store time of the newest call that has been dropped from `calls`.
     pub(super) dropped_at: Micros,
     /// Unanswered calls that the current server has not run, newest first.
     not_run: VecDeque<SequenceNumber>,
-    /// The idle writers, as a stack. Reusing the last one first soon reveals a store that lacks its call.
+    /// The indexes of the idle writers, as a stack. The last one used is reused first, which soon reveals a
+    /// server that has lost its call.
     #[serde(skip)]
     idle: Vec<usize>,
     #[serde(skip)]
@@ -149,7 +153,7 @@ impl<C: Resendable> CallLog<C> {
         self.limit(bytes_max);
     }
 
-    /// Refuses all further calls, so that what the daemon hands over is complete.
+    /// Refuses all further calls, so that the log that a stopping daemon hands to another is complete.
     pub fn stop(&mut self) {
         self.has_stopped = true;
     }
@@ -191,22 +195,23 @@ impl<C: Resendable> CallLog<C> {
         self.forget_before(at - REMEMBERED_FOR);
     }
 
-    /// Notes that an unanswered call is absent from the current server, so the daemon will not refund it. A
-    /// former primary may still have run it, and then cannot be recovered.
+    /// Notes that an unanswered call is absent from the current server, so the daemon will not refund it. If
+    /// a former primary has run the call, that server's data can no longer be recovered.
     pub fn note_not_run(&mut self, sequence: SequenceNumber) {
         self.not_run.truncate(NOT_RUN_MAX - 1);
         self.not_run.push_front(sequence);
     }
 
-    /// For each writer, the least number that a store must have.
+    /// For each writer, the number of its last answered call. A store with a lower number has lost calls.
     pub fn expected(&self) -> impl Iterator<Item = u64> {
         self.writers.iter().map(|writer| writer.answered)
     }
 
-    /// The calls that a store with the `stored` numbers lacks, each with `after` set to the call before it.
-    /// `None` if the store lacks more than is remembered, or has a call that was noted as not run.
+    /// The calls to resend to a store that has the `stored` sequence numbers, each with `after` set to the
+    /// call before it. `None` if the store lacks more than is remembered, or has a call that was noted as not
+    /// run.
     ///
-    /// From now on, the store need not have the numbers of later calls that changed nothing.
+    /// Calls that changed nothing are not resent, so this also stops expecting their numbers in the store.
     pub fn lacking(&mut self, stored: &[u64]) -> Option<Vec<Remembered<C>>> {
         let mut last: Vec<u64> =
             stored.iter().copied().chain(std::iter::repeat(0)).take(self.writers.len()).collect();

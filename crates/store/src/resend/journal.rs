@@ -1,4 +1,9 @@
-//! All that a daemon knows about the calls on one shard: its own, and those that others have handed to it.
+//! The calls on one Redis shard that a daemon could resend after a failover: its own, and those that stopped
+//! daemons have handed to it.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. The *membership* is the set of replicas that may write. A *recovery* finds the calls that
+//! a server lacks, and resends them. A *session* is one member process's use of the data.
 
 use super::SEQUENCE_TTL;
 use super::call_log::{CallLog, REMEMBERED_FOR, Remembered, Resendable};
@@ -7,35 +12,38 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The calls of all stopped replicas may take this many times the memory of the member's own.
+/// The calls that a member keeps for stopped replicas may take this many times the memory of its own calls.
 const STOPPED_MEMORY_FACTOR: usize = 4;
 /// The most stopped replicas whose calls a member keeps.
 const STOPPED_MAX: usize = 256;
-/// The most sessions that a journal lists.
+/// The most past sessions that a journal lists.
 const SESSIONS_MAX: usize = 64;
 
 /// A daemon's remembered calls on one shard, and what a recovery needs besides. A stopping daemon serializes
 /// it for the next member, so this is a stored format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CallJournal<C> {
-    /// The daemon's own calls. On a member they reach back to the first of `sessions`.
+    /// The daemon's own calls. On a member they include those of its predecessors, back to the first of
+    /// `sessions`.
     pub own_calls: CallLog<C>,
-    /// The highest recovery term that the daemon has seen. Each recovery has a higher term than the last.
+    /// The highest term (the number of a recovery) that the daemon has seen. Each recovery has a higher term
+    /// than the last.
     term: u64,
-    /// The members' sessions that have followed each other without a gap in `own_calls`, the oldest first.
+    /// The consecutive sessions of the member and its predecessors whose calls are in `own_calls`, oldest
+    /// first.
     sessions: Vec<u64>,
     /// The replicas that may write, although no remembered call has admitted them.
     unconfirmed: BTreeSet<u64>,
-    /// By replica that has stopped cleanly: when a member took its calls over, and those calls.
+    /// For each replica that has stopped cleanly, by id: when a member took over its calls, and those calls.
     pub(super) stopped: BTreeMap<u64, (Micros, CallLog<C>)>,
     #[serde(skip)]
     bytes_max: usize,
 }
 
-/// The replicas that need their member, as a heartbeat finds them in the membership.
+/// The replicas for which the member must act, as its heartbeat finds them in the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WaitingReplicas {
-    /// The replicas that wait for admission.
+    /// The ids of the replicas that wait for permission to write.
     pub applying: Vec<u64>,
     /// The replicas whose heartbeats have stopped.
     pub silent: Vec<u64>,
@@ -45,7 +53,7 @@ pub struct WaitingReplicas {
     pub requests_recovery: bool,
 }
 
-/// A call of the member that changes the membership.
+/// A change that the member makes to the set of replicas that may write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MembershipChange {
     pub admit: Vec<u64>,
@@ -56,7 +64,7 @@ pub struct MembershipChange {
 }
 
 impl<C> CallJournal<C> {
-    /// `bytes_max` is the memory for the daemon's own calls.
+    /// An empty journal. `bytes_max` limits the memory for the daemon's own calls.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (term, sessions, unconfirmed, stopped) = Default::default();
@@ -98,7 +106,8 @@ impl<C> CallJournal<C> {
         self.sessions.push(session);
     }
 
-    /// Forgets the sessions after the data was lost or taken over. Only the calls' usage totals stay of use.
+    /// Forgets the sessions after the data was lost or another daemon has taken it over. The remembered calls
+    /// then serve only to recover their usage totals.
     pub fn end_sessions(&mut self) {
         (self.sessions, self.unconfirmed, self.stopped) = Default::default();
     }
@@ -108,7 +117,8 @@ impl<C> CallJournal<C> {
         self.stopped.keys().copied()
     }
 
-    /// Marks all replicas as confirmed. Call this once the store has answered the last [`MembershipChange`].
+    /// Notes that a remembered call has admitted every replica that may write. Call this once the store has
+    /// answered the last [`MembershipChange`].
     pub fn confirm_membership(&mut self) {
         self.unconfirmed.clear();
     }
@@ -123,7 +133,8 @@ impl<C> CallJournal<C> {
         self.unconfirmed.retain(|replica| !self.stopped.contains_key(replica));
     }
 
-    /// Drops the calls of stopped replicas whose numbers the store may no longer have at this time.
+    /// Drops the calls of those stopped replicas whose sequence numbers may have expired in the store by
+    /// `now`.
     pub(super) fn expire(&mut self, now: Micros) {
         self.stopped.retain(|_, (at, _)| now < *at + SEQUENCE_TTL);
     }
@@ -137,7 +148,7 @@ impl<C: Resendable> CallJournal<C> {
         self.stopped.values_mut().for_each(|(_, calls)| calls.resume(bytes_max));
     }
 
-    /// Takes the `calls` of a `replica` that has stopped, at this store time.
+    /// Takes over the `calls` of a `replica` that has stopped. `now` is the store's time.
     pub fn inherit(&mut self, replica: u64, mut calls: CallLog<C>, now: Micros) {
         calls.resume(self.bytes_max);
         if planted(Bug::HandedCallsDropped) {

@@ -1,4 +1,10 @@
-//! The recovery, in which a member finds out which answered calls a server lacks, and sends them again.
+//! The state machines of a *recovery*: finding the answered calls that a Redis server has lost, and sending
+//! them again.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+//! the same Redis. Replicas *deposit* their missing calls in the store, and the member resends them. Each
+//! recovery has a rising number, its *term*. The *membership* is the set of replicas that may write. A
+//! *standby* is a daemon that takes the region over if the member fails.
 //!
 //! [`Recovery`] is the member's side, and [`Rejoin`] a replica's. Each takes the store's answers, and says
 //! what to do next. After a failure of the store, both sides begin anew.
@@ -11,12 +17,12 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The standby's id in a recovery. No replica has it.
+/// The id under which the standby daemon answers a recovery. No replica has this id.
 pub const STANDBY: u64 = 0;
 /// The most bytes of calls that the member accepts from all replicas in one recovery.
 const DEPOSITED_MAX: usize = 512 << 20;
 
-/// Why the data counts as lost.
+/// Why a recovery has failed, so that the data counts as lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LossReason {
     #[error("Redis lacks more than the member remembers")]
@@ -29,7 +35,8 @@ pub enum LossReason {
     TakenOver,
 }
 
-/// What the member does next. It must have left all other servers, and begins with [`RecoveryStep::Open`].
+/// What the member does next in a recovery. It begins with [`RecoveryStep::Open`], and must have stopped
+/// using all other servers.
 #[derive(Debug)]
 pub enum RecoveryStep<C> {
     /// Blocks the replicas' writes, and asks them for their calls under a higher term. See
@@ -37,7 +44,8 @@ pub enum RecoveryStep<C> {
     Open,
     /// Fetches the calls that the replicas have deposited in the store. See [`Recovery::collected`].
     Collect,
-    /// Sends these calls in order, each under its session. See [`Recovery::resent`].
+    /// Resends these calls in order, each under the session whose number is paired with it. See
+    /// [`Recovery::resent`].
     Resend(Vec<(u64, Remembered<C>)>),
     /// Saves the recovery's term to disk, and lets all daemons use the server.
     Close,
@@ -48,7 +56,8 @@ pub enum RecoveryStep<C> {
 pub struct RecoveryOpened {
     pub time: Micros,
     pub term: u64,
-    /// The session in the server's data. It is one of [`CallJournal::sessions`].
+    /// The session (one member process's use of the data) that the server's data names. It is one of
+    /// [`CallJournal::sessions`].
     pub session: u64,
     /// The replicas in the server's membership. They may have made calls that have not reached this server.
     pub membership: Vec<u64>,
@@ -71,7 +80,8 @@ pub struct Deposit<C> {
 pub enum AfterDeposit {
     More,
     Nothing,
-    /// The server lacks calls that the replica has forgotten. From the standby: it has tried to take over.
+    /// The server lacks calls that the replica no longer remembers. The standby sends this if it has tried to
+    /// take over.
     Forgotten,
 }
 
@@ -86,7 +96,8 @@ pub struct Recovery<C> {
     deposited_bytes: usize,
     /// When the recovery was opened, or a replica last said that it has more calls to deposit.
     heard_at: Micros,
-    /// The standby has answered only for an earlier session than the member's, so a second round must follow.
+    /// The resent calls begin a newer session than the one for which the standby has answered, so the
+    /// recovery must run a second round.
     must_repeat: bool,
 }
 
@@ -99,8 +110,8 @@ impl<C> Default for Recovery<C> {
 }
 
 impl<C: Resendable> Recovery<C> {
-    /// Takes the answer to [`RecoveryStep::Open`]. `awaits_standby` says that the standby may have taken over
-    /// on another server. `now` is on the daemon's clock.
+    /// Handles the answer to [`RecoveryStep::Open`], and returns the next step. `awaits_standby` says that
+    /// the standby may have taken over on another server. `now` is on the daemon's clock.
     ///
     /// # Errors
     /// The data cannot be completed.
@@ -138,7 +149,7 @@ impl<C: Resendable> Recovery<C> {
         Ok(self.next())
     }
 
-    /// Takes the answer to [`RecoveryStep::Collect`].
+    /// Handles the answer to [`RecoveryStep::Collect`], and returns the next step.
     ///
     /// # Errors
     /// The data cannot be completed.
@@ -203,7 +214,8 @@ impl<C: Resendable> Recovery<C> {
     }
 }
 
-/// The store's answer to a replica's heartbeat, or to another of its steps in the membership.
+/// The store's answer when a replica sends a heartbeat, deposits its calls or leaves: whether the replica may
+/// write, and the current term.
 #[derive(Clone, Debug)]
 pub struct Enrolment {
     pub time: Micros,
@@ -221,7 +233,8 @@ pub enum MembershipStatus {
     AwaitsMember,
     /// A recovery is open. Holds the replica's sequence numbers on this server.
     InRecovery(Vec<u64>),
-    /// The server lacks calls or a term, and the member will begin a recovery.
+    /// The server lacks some of the replica's calls or has an outdated term, so the member will begin a
+    /// recovery.
     RequestsRecovery,
 }
 
@@ -230,14 +243,14 @@ pub enum MembershipStatus {
 pub enum RejoinStep {
     /// Resumes deciding requests on this server.
     Serve,
-    /// Leaves all servers, and deposits the calls that a server with these numbers
+    /// Stops using all servers, and deposits the calls that a server with these sequence numbers
     /// [lacks](super::CallLog::lacking). Then sends another heartbeat.
     Deposit(Vec<u64>),
     /// Sends another heartbeat later. The text says what the member has yet to do.
     Wait(&'static str),
 }
 
-/// A replica's side of a recovery: the steps by which it rejoins the membership on one server.
+/// A replica's side of a recovery: the steps by which it regains permission to write on one server.
 #[derive(Debug, Default)]
 pub struct Rejoin {
     /// The term of the last recovery that the replica has answered.
@@ -275,7 +288,8 @@ impl Rejoin {
         }
     }
 
-    /// Whether the member has checked this server in a recovery that the replica has answered.
+    /// Whether the replica has taken part in a recovery on this server, in which the member has checked the
+    /// server.
     #[must_use]
     pub fn has_answered(&self) -> bool {
         self.answered.is_some()

@@ -1,4 +1,5 @@
-//! Opens accounts at a replica's request.
+//! Releases (*opens*) more of a quota to the store when a replica asks for it. A *replica* is a further
+//! daemon of the region, which has no disk and so keeps no accounts itself.
 
 use super::{Accounts, CLOCK_SLACK, OpenedCapacity};
 use crate::accounts::account::{Account, Dataset, OpenRequest, OpenedAccount, is_overdue};
@@ -6,13 +7,15 @@ use crate::{ChargeWindow, TakeCharge};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, DebtRule, ReserveShape, StoreWindow};
 
-/// How long replicas remember that a bucket is closed. The region's first join opens it.
+/// How long replicas cache the answer that a bucket has no tokens to spend. That can change when the region
+/// first joins its cluster.
 const CLOSED_LIFETIME: Micros = Micros::seconds(1);
-/// A bound on how far a replica's cluster time can be ahead of its member's.
+/// A bound on how far a replica's cluster time can be ahead of that of the region's main daemon.
 const REPLICA_AHEAD_MAX: Micros = Micros::seconds(2);
 
 impl Accounts {
-    /// Opens what a replica needs, plus an advance. `now` is cluster time.
+    /// Opens the tokens that a replica has asked for, plus a margin for its next requests. `now` is cluster
+    /// time.
     pub fn open_for_replicas(
         &self,
         request: &OpenRequest,
@@ -30,7 +33,8 @@ impl Accounts {
             lifetime: CLOSED_LIFETIME,
         };
         if window.start > now + REPLICA_AHEAD_MAX {
-            // The replica entered this window by an earlier daemon's time, and may have spent in lost data.
+            // The replica is in a window that has not begun, by an earlier daemon's clock. It may have spent
+            // there in data that is lost.
             return closed;
         }
         let window = &ChargeWindow {

@@ -1,4 +1,5 @@
-//! Adjusts the accounts when an operator sets cluster time back.
+//! Adjusts the quota accounts (the region's disk record of `split` quotas) when an operator sets cluster time
+//! back.
 
 use super::{Accounts, CLOCK_SLACK, UNKNOWN_TIME};
 use crate::accounts::account::RETENTION;

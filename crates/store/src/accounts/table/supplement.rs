@@ -1,4 +1,5 @@
-//! Supplements an account when an operator's correction promises more than a refund can restore.
+//! Adds tokens (a *supplement*) to a quota bucket's account, when an operator's correction promises more than
+//! a refund can restore.
 //!
 //! A refund restores only what the store's current data has spent. Tokens that were lost with earlier data,
 //! or that a capped share withholds, need a supplement.
@@ -10,11 +11,13 @@ use crate::{ChargeWindow, TakeCharge};
 use quorate_quota::amount::Tokens;
 use std::sync::{MutexGuard, PoisonError};
 
-/// The most supplemented buckets that wait for publication. Without replicas, nothing publishes them.
+/// The most supplemented buckets that may wait to be published to the region's other daemons (replicas).
+/// Without replicas, nothing publishes them.
 const UNPUBLISHED_MAX: usize = 1_024;
 
 impl Accounts {
-    /// Makes sure that the current dataset may spend at least `level` of the bucket in all. Idempotent.
+    /// Adds to the bucket's account as needed, so that at least `level` tokens in all may be spent from the
+    /// store's current data. Idempotent.
     pub(in crate::accounts) fn supplement(
         &self,
         (charge, window): (&TakeCharge, &ChargeWindow),

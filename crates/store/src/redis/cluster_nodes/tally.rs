@@ -1,4 +1,5 @@
-//! Chooses the slot map to use, by a vote over the last answer of each node.
+//! Chooses which slot map of a Redis Cluster to use, by a vote over the last answer of each node. A *shard*
+//! is one of the hash slots that hold the buckets.
 //!
 //! Config epochs would tell the newest map, but reading them takes more rights than `CLUSTER SLOTS`. A
 //! failover needs most masters, so only masters' votes are counted.
@@ -14,7 +15,7 @@ pub(super) type NodeAnswer = Result<Arc<SlotMap>, CallError>;
 /// The nodes to ask, beginning with those of the URL, and what they have said.
 pub(super) struct SlotMapVote {
     voters: Vec<Voter>,
-    /// The last map that has won.
+    /// The slot map that won the last vote.
     known: Option<Arc<SlotMap>>,
 }
 
@@ -68,7 +69,8 @@ impl SlotMapVote {
         voter.answer = Some((answer, at));
     }
 
-    /// Makes the nodes of the winning `map` voters. Other nodes stay while they answer for the same cluster.
+    /// Makes the nodes of the winning `map` voters. Other nodes remain voters as long as they answer for the
+    /// same cluster.
     pub(super) fn learn(&mut self, map: &Arc<SlotMap>) {
         let learnt = self.voters.extract_if(.., |voter| !voter.is_configured);
         let (listed, others): (Vec<_>, Vec<_>) = learnt.partition(|voter| map.node(&voter.address).is_some());
@@ -98,8 +100,9 @@ impl SlotMapVote {
         }
     }
 
-    /// The nodes, with their maps, whose view of the shards' owners most masters share. In a tie the view
-    /// that changed last wins, and then that of the earliest node.
+    /// The nodes on the winning side, each with its slot map. The side with most masters that agree on the
+    /// shards' owners wins. In a tie the side whose map changed last wins, and then that of the earliest
+    /// node.
     fn winners(&self) -> Vec<(&Voter, &Arc<SlotMap>)> {
         let Some(cluster) = self.cluster() else { return Vec::new() };
         let votes = || {

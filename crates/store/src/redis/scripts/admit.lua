@@ -1,4 +1,5 @@
--- Admits replicas to the membership, and removes others. Follows core.lua. See membership.lua.
+-- Changes the membership: the set of replicas (further daemons of the region) that may write. Admits some,
+-- and removes others. Concatenated after core.lua. See membership.lua.
 --
 -- KEYS[2]    the membership
 -- KEYS[3..]  for each replica: its numbers, and the calls that it leaves when it stops

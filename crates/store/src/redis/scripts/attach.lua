@@ -1,5 +1,9 @@
--- Takes a shard's buckets for a daemon, and decides whether their data can still be trusted. Follows
--- placement.lua.
+-- Claims a shard's buckets for a daemon, and decides whether their data can still be trusted. Concatenated
+-- after placement.lua.
+--
+-- The *meta key* records which daemon owns the buckets. A *dataset* is the store's data since it was last
+-- empty, and a *session* is one daemon's exclusive use of it. The *mark* says whether absent buckets count as
+-- full.
 --
 -- KEYS[1]  the meta key. Its value is '<ddddB': session, dataset, dataset start, `written_at` (see
 --          meta.lua), mark; 40 bytes run id; 40 bytes replication id. Up to three parts

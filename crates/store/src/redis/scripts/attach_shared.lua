@@ -1,5 +1,6 @@
--- Joins the one session that all standalone daemons share. They hold no leases, so none needs to fence
--- another. Whatever Redis holds is taken as it is, and absent buckets are full. They are placed by bucket.
+-- Replaces attach.lua for standalone daemons, which all use the buckets together, under one fixed session.
+-- They hold no leases, so none needs to fence another. Whatever Redis holds is taken as it is, and absent
+-- buckets are full. Buckets are assigned to shards by their own ids.
 --
 -- Keys, arguments and answer are those of attach.lua. The answer is always L, which rereads the clock.
 local _, ttl = struct.unpack('<dd', ARGV[7])

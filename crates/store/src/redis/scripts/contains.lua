@@ -1,4 +1,5 @@
--- Reports which buckets are stored, and changes nothing. Follows tally.lua.
+-- Reports which buckets are stored, and how many keys Redis has. Changes nothing. Concatenated after
+-- tally.lua. A *tally* counts the keys that hold *receipts* (records of idempotency ids).
 --
 -- KEYS    those of the buckets, and then the tallies of receipts and of reports' ids
 -- Answer  K, '<dd': the number of keys in Redis (0 if DBSIZE fails), and of this shard's keys for receipts;

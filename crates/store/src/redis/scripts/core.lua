@@ -1,5 +1,12 @@
 -- Token bucket arithmetic, and the prelude of every script on buckets. It must match `quota::bucket` exactly.
 --
+-- The *meta key* records which daemon owns the buckets. A *dataset* is the store's data since it was last
+-- empty, and a *session* is one daemon's exclusive use of it. A bucket's *reserve* is the part of its limit
+-- that the region may spend without a lease. Its *overdraft* is the part that only `approximate` mode may
+-- spend. The region's *liveness* is the shared deadline of its leases, and an *incarnation* is one unbroken
+-- stretch of it. A lease's *kept part* outlasts the liveness. A *replica* is a further daemon of the region,
+-- and its *edition* is its version of the policies.
+--
 -- KEYS[1]    the meta key
 -- KEYS[2..]  bucket keys
 -- ARGV[1]    16 bytes: session and dataset, as at the start of the meta key. A replica has no session, and
@@ -73,17 +80,20 @@ local RESERVE_LOST = 2147483648
 local floor, min, max = math.floor, math.min, math.max
 local pack, unpack_at, format = struct.pack, struct.unpack, string.format
 
--- Set by `check_call`. Refill counts up to `now` and leases end by `late`, so a clock error favours denial.
+-- Set by `check_call`. `now` and `late` are a low and a high estimate of the time. Refill counts up to `now`
+-- and leases end by `late`, so a clock error favours denial.
 local now, late, session, dataset_start, dataset_full
--- The region's liveness: the lowest stored `push` that belongs to its incarnation, and its deadline.
+-- The region's liveness: the lowest stored `push` of a lease that belongs to the current incarnation, and the
+-- deadline of such leases.
 local live_push, live_until = 0, 0
 local meta, is_replica
--- The functions of slots.lua and tables.lua, once the call needs them.
+-- The functions of slots.lua and tables.lua. They are defined only once the call needs them.
 local slots, define_slots, tables, define_tables
 
--- Checks the session and the clock. Returns the status letter if the script must stop.
+-- Checks that the caller may use the buckets, and that the call is on time. Returns a status letter if the
+-- script must stop.
 local function check_call(needs_no_edition, fetched_meta)
-  -- GET would fail on a barrier: see placement.lua.
+  -- GET would fail if the key holds the sorted set that placement.lua describes.
   meta = fetched_meta or redis.call('MGET', KEYS[1])[1]
   if not meta then
     return 'F'
@@ -125,7 +135,8 @@ local function check_call(needs_no_edition, fetched_meta)
   end
 end
 
--- The deadline of a stored lease under the region's liveness. See Bucket::extended.
+-- The deadline of a stored lease, extended to the region's current liveness if it belongs to that. See
+-- Bucket::extended.
 local function extended(push, deadline, fenced_until)
   if push < live_push or push >= live_push + PUSHES then
     return deadline
@@ -134,7 +145,8 @@ local function extended(push, deadline, fenced_until)
   return last > deadline and last or deadline
 end
 
--- When the kept part of a stored lease ends. See Bucket::extended.
+-- When the part of a stored lease that outlasts the region's liveness ends. 0 if that part does not apply.
+-- See Bucket::extended.
 local function kept_until(push, fenced_until)
   local first = #meta > LIVENESS_AT + 16 and unpack_at('<d', meta, LIVENESS_AT + 16) or 0
   local is_kept = first > 0 and (floor(push / PUSHES) - first) % PUSHES <= (live_push / PUSHES - first) % PUSHES
@@ -176,7 +188,8 @@ local function absent_full_at(rate, cap, level, at)
   return level < 0 and after_loss or max(after_loss, at + time_to_fill(level, rate, cap))
 end
 
--- Appends the state of a token bucket's overdraft, and its `CapacityMoves`, to its stored `value`.
+-- Appends a token bucket's optional fields to its stored `value`: how much of its overdraft is `held` and
+-- `missing`, and its `CapacityMoves`.
 ---@param value string
 ---@param held number
 ---@param missing number
@@ -190,7 +203,8 @@ local function with_overdraft(value, held, missing, moves, pool)
   return moves + pool > 0 and pack('<c0I4d', value, moves, pool) or value
 end
 
--- The last two formatted TTLs. Most buckets of a limit get the same one, and a plan's limits alternate.
+-- A cache of the last two formatted TTLs. Most buckets of a limit get the same TTL, and requests often
+-- alternate between two limits.
 local last_ttl_ms, last_ttl_text, other_ttl_ms, other_ttl_text
 
 -- Stores `value` under `key`, which expires KEEP_MARGIN after `keep_until`.

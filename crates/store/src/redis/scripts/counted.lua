@@ -1,5 +1,6 @@
--- The arithmetic and storage of counted limits: sliding counters, sliding logs and permits. Follows core.lua,
--- and must match `quota::counted` exactly.
+-- The arithmetic and storage of *counted limits*: sliding-window counters, sliding-window logs and *permits*
+-- (the slots of a concurrency limit). A *count* is the state of one such limit's bucket. Concatenated after
+-- core.lua, and must match `quota::counted` exactly.
 --
 -- Amounts are whole tokens, up to 2^32. A key lives until nothing in it counts any more. By kind, it holds:
 --     1 counters  a string, '<ddd': the current window's start, the previous count, the current count
@@ -39,7 +40,8 @@ local function div_up(x, den)
   return div(x + den - 1, den)
 end
 
--- Counters: the unit of time in which a window is weighted, and the number of units in a window.
+-- For sliding-window counters: the unit of time in which a window is weighted, and the number of units in a
+-- window.
 local function units(span)
   local unit = max(div_up(span, UNITS_MAX), 1)
   return unit, max(div(span, unit), 1)
@@ -73,7 +75,8 @@ local function counters_until_at_most(count, target)
   return max(at - now, 0)
 end
 
--- Log: the entry at `rank`, as its running sums, time and member. Live entries start at the sum `base`.
+-- For sliding-window logs: the entry at `rank`, as its running sums before and after, its time and its set
+-- member. Unexpired entries start at the count's sum `base`.
 local function log_entry(key, rank)
   local found = call('ZRANGE', key, rank, rank, 'WITHSCORES')
   if not found[1] then
@@ -83,7 +86,7 @@ local function log_entry(key, rank)
   return before, after, tonumber(found[2]), found[1]
 end
 
--- The admission time at which the running sum reached `sum`.
+-- The time of the log entry with which the running sum of admitted tokens reached `sum`.
 local function time_of_sum(count, sum)
   local low = call('ZCOUNT', count.key, '-inf', text(now - count.span))
   local _, first, oldest = log_entry(count.key, low)
@@ -104,7 +107,7 @@ local function time_of_sum(count, sum)
   return at
 end
 
--- The time of the newest admission, or nil if there is none.
+-- The time of the log's newest admission, or nil if there is none.
 local function newest(count)
   local at = count.newest
   if count.stored == 0 then
@@ -149,12 +152,12 @@ local function until_at_most(count, target)
   return permits_until_expired(count, need)
 end
 
--- The region's current limit, without leased permits.
+-- How much of the limit the region may use now, without leased permits.
 local function own_limit(count)
   return now < count.capped_until and min(count.limit, count.cap) or count.limit
 end
 
--- The leased permits that may back new acquisitions: none if the lease is about to end.
+-- How many leased permits may be newly acquired: none if the lease is about to end.
 local function leased_for_new(count)
   return count.leased_until - late >= div(count.span, NEW_LIFETIME_DIVISOR) and count.leased or 0
 end
@@ -178,7 +181,7 @@ local function wait(count, cost)
   return later >= 0 and max(later, capped_for) or -1
 end
 
--- The time from which nothing counts any more.
+-- The time at which everything in the count has expired.
 local function expires_at(count)
   if count.kind == COUNTERS then
     if count.stored + count.added > 0 then
@@ -194,9 +197,11 @@ local function expires_at(count)
   return last[2] and tonumber(last[2]) or 0
 end
 
--- Reads the counts of KEYS[first..]. ARGV[5] holds '<BddddddB' for each: the kind; limit, span, capped_until,
--- cap, loss_span and whole of its `Allowance`; 1 if it may have a lease, plus 2 if it forgives a loss. Those
--- leases are in `leases`, in order, after the first `skip` elements.
+-- Reads the counted limits in KEYS[first..last].
+--
+-- ARGV[5] holds '<BddddddB' for each: the kind; limit, span, capped_until, cap, loss_span and whole of its
+-- `Allowance`; 1 if it may have a lease, plus 2 if it stays usable after a loss of data. The leases are in
+-- `leases`, in order, after the first `skip` elements.
 local function load_counts(first, leases, skip, last)
   local counts, offset = {}, 1
   for i = first, last or #KEYS do
@@ -246,7 +251,7 @@ local function load_counts(first, leases, skip, last)
   return counts
 end
 
--- Iterates over the set members of a permit handle.
+-- Iterates over the sorted-set members of the `cost` permits that one caller holds under `permit_id`.
 local function members(permit_id, cost)
   local i = 0
   return function()
@@ -257,7 +262,7 @@ local function members(permit_id, cost)
   end
 end
 
--- The remaining lifetime of a permit handle, or nil unless it holds exactly `cost` live permits.
+-- The remaining lifetime of the permits under `permit_id`, or nil unless exactly `cost` of them are live.
 local function time_left(count, permit_id, cost)
   local ends
   for member in members(permit_id, cost) do
@@ -294,7 +299,7 @@ local function add_cost(count, cost)
   return max(-left, 0)
 end
 
--- Applies the unconditional charges of a denied request.
+-- Applies those charges of a denied request that are taken regardless (the unconditional ones).
 local function count_unconditional(count_charges)
   for i = 1, #count_charges do
     local count_charge = count_charges[i]
@@ -330,8 +335,10 @@ local function write_off_counts(count_charges)
   end
 end
 
--- Checks a charge after those before it, and applies it in memory. Returns 1 if it fits or else 0, the
--- wait until it fits, and perhaps what `add_cost` returns. A `debt_max` of -1 allows no debt.
+-- Checks one charge on a counted limit, and applies it in memory if it fits.
+--
+-- Returns 1 if it fits or else 0, then the wait until it fits. For a refund it also returns the part that
+-- found nothing to undo. A `debt_max` of -1 allows no debt.
 local function check_count(count, action, cost, permit_id, debt_max)
   local limit = own_limit(count)
   local used = count.carried + count.stored + count.added
@@ -377,8 +384,8 @@ local function check_count(count, action, cost, permit_id, debt_max)
   return 1, -1
 end
 
--- The expiry of permits that are acquired or renewed. Only as many as the region's own limit may outlast its
--- lease.
+-- When permits that are being acquired or renewed expire. Only as many as the region may use without a lease
+-- can outlast its lease.
 local function expiry_for(count, action, cost, permit_id)
   local expiry = late + count.span
   if count.leased <= 0 then
@@ -397,8 +404,8 @@ end
 
 local memory_checked = false
 
--- A full Redis refuses only a script's first write, and lets removals pass. So this write precedes any
--- removal. It changes nothing, because the meta key exists.
+-- Fails the script if Redis is out of memory. Redis refuses only a script's first write, and lets removals
+-- pass, so this write must precede any removal. It changes nothing, because KEYS[1] exists.
 local function check_memory()
   if not memory_checked then
     call('SET', KEYS[1], '', 'NX')

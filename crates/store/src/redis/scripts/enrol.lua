@@ -1,5 +1,9 @@
--- A replica's operations on the membership: the set of replicas that may write. Follows numbers.lua, meta.lua
--- and membership.lua.
+-- A replica's operations on the *membership*: the set of replicas that may write. Concatenated after
+-- numbers.lua, meta.lua and membership.lua.
+--
+-- The *member* is the region's main daemon, which votes in Raft. A *replica* is a further daemon that uses
+-- the same Redis. In a *recovery*, replicas *deposit* the calls that the server has lost, and the member
+-- resends them. Each recovery has a rising number, its *term*.
 --
 -- KEYS     the first six of recovery.lua, with the replica's numbers in place of the member's
 -- KEYS[7]  the calls that the replica leaves
@@ -22,7 +26,8 @@ if not meta or string.sub(meta, 9, 16) ~= string.sub(ARGV[1], 9) then
 end
 local id, known_term = struct.unpack('<dd', ARGV[2])
 local name, numbers = string.format('%.0f', id), stored or '\0'
--- A member that attaches has a session before it has a term.
+-- A member that is starting writes its session before its term, so the stored term may be an earlier
+-- session's.
 local has_term = term_record and string.sub(term_record, 1, 8) == string.sub(meta, 1, 8)
 local term = term_record and struct.unpack('<d', term_record, 9) or 0
 local state = struct.pack('<dBd', TIME, string.byte(meta, MARK_AT), term)
@@ -62,10 +67,11 @@ if score and score ~= APPLIES and string.byte(numbers) == 1 then
   redis.call('PEXPIRE', KEYS[4], SEQUENCE_KEY_TTL_MS)
   return 'K' .. state
 end
--- The gate has a deadline if a replaced primary can go on serving. A replica must not admit itself there,
--- because a member that has left this server would never learn of it.
+-- The replicas' gate (see publish.lua) has a deadline if a replaced primary can go on serving. A replica must
+-- then not admit itself, because a member that has left this server would never learn of it.
 local deadline = #meta > GATE_UNTIL_AT and struct.unpack('<d', meta, GATE_UNTIL_AT) or 0
--- The next member relies on a stopped member's handover to know every replica, so none may admit itself then.
+-- Nor may a replica admit itself while a stopped member's calls wait for the next member, which learns of
+-- every replica from them.
 local is_member_recent = TIME < written_at(meta) + MEMBER_SILENT_AFTER or redis.call('EXISTS', KEYS[6]) == 1
 if has_term and (is_member_recent or deadline > 0 and deadline < NEVER) then
   set_membership(APPLIES)

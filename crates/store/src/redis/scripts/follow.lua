@@ -1,4 +1,5 @@
--- Reads the meta key for a replica, which never takes it. Follows placement.lua.
+-- Reads the meta key, which records who owns the buckets, without claiming them. Concatenated after
+-- placement.lua.
 --
 -- KEYS    those of attach.lua. publish.lua describes the rest of the meta key.
 -- Answer  F if there is none; otherwise K, '<dB': time, 1 if the dataset is placed by customer; the meta

@@ -1,5 +1,6 @@
--- Checks that the daemon still owns the session and that no call is missing, and reads the clock. Follows
--- sequence.lua and meta.lua.
+-- A daemon's heartbeat. Checks that the daemon still owns the buckets and that the server has lost none of
+-- its calls, and reads the clock. Concatenated after sequence.lua and meta.lua. attach.lua explains the meta
+-- key, sessions and datasets.
 --
 -- KEYS[1]  the meta key (see attach.lua)
 -- KEYS[2]  the term (see recovery.lua)

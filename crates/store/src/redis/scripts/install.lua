@@ -1,4 +1,5 @@
--- Installs leases in token buckets. Follows tables.lua and leases.lua.
+-- Installs the leases that the pool has granted in token buckets. Concatenated after tables.lua and
+-- leases.lua.
 --
 -- ARGV[4]  for each bucket '<ddddddddd': seq, push, tokens granted so far under seq, burst, rate, deadline,
 --          incarnation (0: the lease does not stay), kept burst, kept rate

@@ -1,4 +1,5 @@
--- Installs leases of permits. Follows tables.lua, counted.lua and leases.lua.
+-- Installs leases of permits (the slots of concurrency limits). Concatenated after tables.lua, counted.lua
+-- and leases.lua.
 --
 -- KEYS[2..]  the lease of each bucket, then the permits of each bucket
 -- ARGV[4]    for each bucket '<ddddd': seq, push, burst, rate, deadline

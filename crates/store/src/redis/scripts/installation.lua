@@ -1,5 +1,5 @@
--- Reads or writes the record of the installation that uses this Redis (see store/installation.rs). Follows
--- placement.lua.
+-- Reads or writes the record that says to which data folder (installation) this Redis belongs. See
+-- store/installation.rs. Concatenated after placement.lua.
 --
 -- KEYS     the record, and then those of attach.lua
 -- ARGV[1]  the step

@@ -1,8 +1,13 @@
--- Functions for the scripts that prepare and install leases. Follows core.lua.
+-- Functions for the scripts that shrink and install leases. Concatenated after core.lua.
+--
+-- `seq` numbers the region's lease requests. The region's *liveness* is the shared deadline of its leases,
+-- and an *incarnation* is one unbroken stretch of it. An *allotment* is the lease of a quota: a number of
+-- tokens, without a rate.
 
 local STORED_LEASE_MAX = 12 * 3600 * 1000000
 
--- Blocks leases from lease requests before `seq`, and keeps the bucket at least until `keep_until`.
+-- Makes the bucket ignore the leases granted for requests before number `seq`, and keeps its key at least
+-- until `keep_until`.
 local function fence(bucket, seq, keep_until)
   if not bucket.seq then
     bucket.session, bucket.seq, bucket.push, bucket.granted, bucket.burst, bucket.lease_rate,
@@ -54,8 +59,8 @@ local function shrink(bucket, burst, lease_rate, tokens, kept_burst, kept_rate)
   return before - bucket.level
 end
 
--- Leaves at most `keep` tokens in a quota's bucket. Returns the number removed. A bucket without an
--- allotment starts from the total that the pool has `counted`, all of it spent.
+-- Leaves at most `keep` tokens in a quota's bucket, and returns the number removed. If the bucket has no
+-- allotment, assumes that it has spent all that the pool has `counted` for it.
 local function shrink_allotment(bucket, keep, counted)
   if not bucket.seq or bucket.deadline ~= EXACT_MAX then
     local cap = bucket.cap + min(counted, 0)

@@ -1,5 +1,5 @@
--- The scores in the membership: the sorted set of the ids of the replicas that may write. Must match
--- `wire/membership.rs`.
+-- The scores in the *membership*: the sorted set of the replicas (further daemons of the region) that may
+-- write. The *member* is the region's main daemon, which admits them. Must match `wire/membership.rs`.
 --
 -- A positive score is the time of the replica's last heartbeat. A negative one is a request to the member:
 --

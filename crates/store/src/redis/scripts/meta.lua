@@ -1,12 +1,14 @@
--- Functions for the scripts that write a session's meta key (see attach.lua). `meta` is its value.
+-- Functions for the scripts that write the meta key, which records which daemon owns the buckets (see
+-- attach.lua). `meta` is its value.
 --
--- Each write raises `written_at`, which shows that the session's daemon is alive.
+-- Each write raises `written_at`, which shows that this daemon is alive.
 
 local WRITTEN_AT = 25
 local MARK_AT = 33
 local SERVER_AT = 34
 local CHECKPOINT_AT = 114
--- A placeholder for the gate, so that the liveness after it keeps its offset. It admits no replica.
+-- A placeholder for the replicas' gate (see publish.lua), so that the field after it keeps its offset. It
+-- admits no replica.
 local NO_GATE = string.rep('\0', 32)
 
 ---@param meta string
@@ -24,7 +26,7 @@ local function with_bytes(meta, at, bytes)
   return string.sub(meta, 1, at - 1) .. bytes .. string.sub(meta, at + #bytes)
 end
 
--- Stores `meta` for `ttl` microseconds.
+-- Writes `meta` to the meta key, with a TTL of `ttl` microseconds.
 ---@param meta string
 ---@param ttl number
 local function write_meta(meta, ttl)
@@ -32,7 +34,8 @@ local function write_meta(meta, ttl)
   redis.call('SET', KEYS[1], new, 'PX', string.format('%.0f', ttl / 1000))
 end
 
--- Replaces all that follows the server's ids. `gate` and `liveness` are empty if there is none.
+-- Returns `meta` with its last three fields replaced: the clock `checkpoint`, the replicas' `gate` and the
+-- `liveness` (the leases' deadline). The last two are empty if there is none.
 ---@param meta string
 ---@param checkpoint string
 ---@param gate string

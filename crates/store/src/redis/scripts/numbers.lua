@@ -1,5 +1,6 @@
 -- The sequence numbers of a daemon's calls, which show whether this server has every call that was answered.
--- Must match `store::resend`.
+-- Must match `store::resend`. A *writer* is a numbered series of calls with at most one in flight. A
+-- *replica* is a further daemon of the region, which may write only once it is admitted.
 --
 -- Each daemon has a key with a byte, which is 1 while a replica is admitted, and '<d' for each of its
 -- writers. A numbered call names that key, and ARGV[2] goes on after 16 bytes with '<ddd': the offset of its
@@ -8,7 +9,8 @@
 local SEQUENCE_AT, EXPECTED_AT = 17, 41
 local SEQUENCE_KEY_TTL_MS = '2592000000'
 
--- Returns B if `numbers` lacks an answered call, and D if it has this one.
+-- Checks the daemon's stored sequence `numbers`. Returns B if the server lacks an answered call, and D if it
+-- has already run this call.
 ---@param numbers string
 ---@return string?
 local function check_sequence(numbers)

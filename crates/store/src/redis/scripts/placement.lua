@@ -1,4 +1,5 @@
--- Finds a shard's meta key, whose name tells the placement of its dataset (see placement.rs).
+-- Finds a shard's meta key, which records who owns the buckets. The key's name shows the *placement*: whether
+-- a bucket's own id or its customer selects its shard (see placement.rs).
 --
 -- Under placement by bucket the meta key has the first name. Under placement by customer it has the second,
 -- and the first holds a *barrier*: a sorted set, on which a GET fails. Without its barrier a dataset counts

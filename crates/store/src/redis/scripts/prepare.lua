@@ -1,4 +1,5 @@
--- Reads token buckets and shrinks their leases, before lease requests. Follows tables.lua and leases.lua.
+-- Reads token buckets and shrinks their leases, before the region asks the pool for new ones. Concatenated
+-- after tables.lua and leases.lua. An *allotment* is the lease of a quota.
 --
 -- ARGV[4]  for each bucket '<dddddd': the seq of the coming lease request; the burst, rate, tokens, kept
 --          burst and kept rate of its `ShrinkTarget`. If that keeps its empty burst, the tokens are sent

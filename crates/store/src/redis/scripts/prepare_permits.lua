@@ -1,5 +1,5 @@
--- Shrinks leases of permits before lease requests, but never below the permits that callers hold. Follows
--- tables.lua, counted.lua and leases.lua.
+-- Shrinks leases of permits (the slots of concurrency limits) before the region asks the pool for new ones,
+-- but never below the permits that callers hold. Concatenated after tables.lua, counted.lua and leases.lua.
 --
 -- KEYS[2..]  the lease of each bucket, then the permits of each bucket
 -- ARGV[4]    for each bucket '<dd': the seq of the coming lease request, the most burst to keep

@@ -1,4 +1,8 @@
--- Sets the gate that admits replicas, and stores what they read. Follows core.lua and meta.lua.
+-- Publishes the policies for a region's further daemons (*replicas*). Concatenated after core.lua and
+-- meta.lua.
+--
+-- An *edition* is a numbered version of the policies, and the *bulletin* is news that changes more often. The
+-- *gate* says which editions replicas may use, and until when.
 --
 -- The gate follows the clock checkpoint in the meta key. It is '<dddd': the numbers of the oldest and the
 -- newest edition that replicas may use, the time of this call, and the time until which they may spend.
@@ -18,7 +22,8 @@ if ARGV[4] ~= '' then
   local oldest, newest, lasts = unpack_at('<ddd', ARGV[4])
   local is_first = #meta < GATE_AT or string.sub(meta, GATE_AT, LIVENESS_AT - 1) == NO_GATE
   if is_first and TIME < now - TOLERANCE then
-    -- A replica that came before any gate goes by Redis' clock, so that must first catch up.
+    -- A replica that connected before the first gate trusts Redis' clock, so wait until that has caught up
+    -- after its step back.
     return 'C'
   end
   if #meta >= GATE_AT then

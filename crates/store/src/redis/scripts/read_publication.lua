@@ -1,4 +1,5 @@
--- Reads the member's last publication, and changes nothing. Follows core.lua and meta.lua.
+-- Reads what the region's main daemon (its *member*) has last published for its replicas, and changes
+-- nothing. See publish.lua. Concatenated after core.lua and meta.lua.
 --
 -- KEYS[2..3]  the member's mailbox and the bulletin
 -- Answer      K, 'B': 1 if the member has mail; if there is one, the gate (see publish.lua); the bulletin

@@ -1,5 +1,5 @@
--- Stores receipts, packed into pages. Follows take_load.lua and tally.lua. receipts.lua describes the
--- argument.
+-- Stores *receipts* (records of requests' idempotency ids), packed into strings called *pages*. The *tally*
+-- counts them. Concatenated after take_load.lua and tally.lua. receipts.lua describes the argument.
 --
 -- An id selects one of a shard's pages. A page is a string of records, oldest first, and expires with the
 -- last. A record has 22 bytes:
@@ -37,10 +37,11 @@ if step_count > 0 then
   local lifetime = unpack_at('<d', ARGV[7])
   tally, this_ms = load_tally(stored[last_count + 1], lifetime), now - now % 1000
   local add_to_tally = tally.add
-  -- The mark and content of a spare record. Under another lifetime, its page would expire at the wrong time.
+  -- The first 18 bytes of a spare (padding) record. They include the receipts' lifetime, because under
+  -- another lifetime the page would expire at the wrong time.
   local spare = pack('<c7dI3', '<spare>', lifetime, 0)
 
-  -- Returns the time of issue and the stage of a record.
+  -- Returns the time of issue and the stage (issued, repeated or settled) of the record at offset `at`.
   ---@param page string
   ---@param at integer
   ---@return number, integer
@@ -51,7 +52,8 @@ if step_count > 0 then
     return this_ms - age * 1000, stage
   end
 
-  -- Returns the place of the first record that was issued after `time`, or the place behind the last.
+  -- Returns the offset of the page's first record that was issued after `time`, or the offset behind its last
+  -- record.
   ---@param page string
   ---@param time number
   ---@return integer
@@ -84,7 +86,7 @@ if step_count > 0 then
       add_to_tally(after, 0, 1)
     end
     if after and after + lifetime > now then
-      -- A key that outlasted its slice of the tally would count as a bucket.
+      -- Leave out the usual margin: a key that the tally no longer counts would be mistaken for a bucket.
       return put(key, after + lifetime - KEEP_MARGIN, value)
     end
     -- A full Redis refuses only a script's first write, and lets removals pass. So make a write that changes
@@ -114,10 +116,10 @@ if step_count > 0 then
     end
   end
 
-  -- The stamp of the last new record, and its time of issue.
+  -- A cache of the last new record's encoded stamp, and its time of issue.
   local stamp, stamped_at = '', -1
 
-  -- Puts a new record into its page, and counts it.
+  -- Inserts a new receipt's record into its page, and counts it in the tally.
   ---@param key string
   ---@param page string
   ---@param mark string
@@ -156,8 +158,8 @@ if step_count > 0 then
     local bytes = #older + RECORD_BYTES + #newer + STRING_BYTES
     local room = -bytes % (bytes > 2 * LARGE_BYTES and 256 or 128)
     if bytes > LARGE_BYTES and room >= 2 * RECORD_BYTES and may_patch then
-      -- Spare records last for a quarter to a half of the page's remaining lifetime, and so share few slices
-      -- of the tally.
+      -- Spare records last for a quarter to a half of the page's remaining lifetime. Their times are rounded,
+      -- so that they fall into few of the tally's time slices.
       local quarter = (floor((newest + lifetime - this_ms) / 4000) + 1) * 1000
       local spares = floor(room / RECORD_BYTES)
       newest = newest - newest % quarter + 2 * quarter

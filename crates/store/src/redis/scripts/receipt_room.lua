@@ -1,4 +1,5 @@
--- Reports the room that a shard's receipts take, and changes nothing. Follows tally.lua.
+-- Reports how much capacity (*room*) a shard's records of idempotency ids (*receipts*) use, and changes
+-- nothing. Concatenated after tally.lua.
 --
 -- KEYS[2]  the tally
 -- Answer   K, '<d': the room

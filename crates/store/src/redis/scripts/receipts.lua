@@ -1,5 +1,8 @@
--- Receipts, which make a request's charges happen once. Must match `store::receipt`. Follows
--- receipt_pages.lua.
+-- *Receipts*: records of requests' idempotency ids, which keep a retry from being charged again. Must match
+-- `store::receipt`. Concatenated after receipt_pages.lua.
+--
+-- A *step* is one request's operation on its receipt. Receipts are packed into strings called *pages*, and
+-- the *tally* counts how much capacity (*room*) they use.
 --
 -- KEYS     A page's key is the tally's, followed by 'PAGES:NUMBER'. The second tally is that of 0.3.0.
 -- ARGV[7]  '<dd': the lifetime and the number of pages. For each step: a byte with the action, plus BRIEF
@@ -19,8 +22,9 @@ if step_count > 0 then
   local steps, lifetime, tally_key, find = ARGV[7], tally.lifetime, last_count + 1, string.find
   local page_count = unpack_at('<d', steps, 9)
 
-  -- The most room that receipts of 0.3.0 take. Its tally is '<ddd': when a period of one lifetime began, and
-  -- the receipts of that period and of the one before.
+  -- An upper bound on the capacity used by receipts that release 0.3.0 has written. That release's tally is
+  -- '<ddd': when a period of one lifetime began, and the number of receipts of that period and of the one
+  -- before.
   local tally_of_0_3, room_of_0_3 = stored[tally_key + 1], 0
   if tally_of_0_3 then
     local began, issued, before = unpack_at('<ddd', tally_of_0_3)
@@ -38,7 +42,8 @@ if step_count > 0 then
     end
   end
 
-  -- The current step: the number of its page's key, its place in ARGV[7], its fields, and what it has found.
+  -- The state of the current step: the index of its page's key, its offset in ARGV[7], its fields, and the
+  -- receipt that it has found.
   local k, step_at = tally_key + 1, HEAD_BYTES + 1 - STEP_BYTES
   local action, most_room, mark, content, page = 0, 0, '', '', ''
   ---@type Receipt?
@@ -95,7 +100,8 @@ if step_count > 0 then
     return (kind == SETTLE or kind == RETIRE) and receipt.stage ~= SETTLED
   end
 
-  -- Applies and answers the step, once its request is decided.
+  -- Applies the current step to its receipt and appends the outcome to the answer, once its request is
+  -- decided.
   ---@param is_allowed boolean
   ---@param is_skipped boolean
   function finish_step(is_allowed, is_skipped)

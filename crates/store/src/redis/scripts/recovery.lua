@@ -1,4 +1,8 @@
--- The member's steps of a recovery. Follows meta.lua and membership.lua.
+-- The steps of a *recovery*, in which the region's main daemon (its *member*) resends the calls that this
+-- server has lost. Concatenated after meta.lua and membership.lua.
+--
+-- The region's further daemons (*replicas*) *deposit* their missing calls here for the member. Each recovery
+-- has a rising number, its *term*.
 --
 -- While a recovery is open, the meta key names no server: its run id is a question mark and the term. So
 -- replicas charge nothing, and a daemon that starts presumes the data lost.
@@ -54,7 +58,7 @@ elseif step == 'open' then
   term = math.max(term + 1, known_term + 1, TIME)
   redis.call('SET', KEYS[2], with_bytes(term_record, 9, struct.pack('<d', term)))
   redis.call('DEL', KEYS[5])
-  -- `written_at` was on another clock.
+  -- Reset `written_at`, which was on the former server's clock.
   meta = with_bytes(meta, WRITTEN_AT, struct.pack('<d', 0))
   meta = with_bytes(meta, SERVER_AT, string.format('?%039.0f', term))
   local membership = redis.call('ZRANGE', KEYS[3], '0', '-1', 'WITHSCORES')

@@ -1,4 +1,5 @@
--- Writes the meta key, and replaces the region's liveness in it. Follows core.lua and meta.lua.
+-- Renews the region's *liveness* (the shared deadline of its leases) in the meta key, which attach.lua
+-- describes. Concatenated after core.lua and meta.lua.
 --
 -- The liveness follows the gate. It is '<ddd': the incarnation, the deadline of its leases, and the first
 -- incarnation whose leases have their kept parts (0 or missing: none).

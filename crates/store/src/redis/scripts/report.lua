@@ -1,5 +1,5 @@
--- Hands the counts of usage.lua to the lease loop. Must match `store::usage`. Follows sequence.lua and
--- core.lua.
+-- Lists and reads the usage counts of usage.lua, so that the daemon can report them to the Raft log, and then
+-- marks or deletes them. Must match `store::usage`. Concatenated after sequence.lua and core.lua.
 --
 -- KEYS[2]    the set of unreported counts
 -- KEYS[3]    the set of those that the member has copied. One that has changed since is in both.
@@ -42,7 +42,8 @@ if step == FIND then
   return table.concat(answer, ' ')
 end
 
--- The millisecond since which the bucket with this rank is in the set.
+-- The score of the bucket at `rank` in the sorted `set`: the millisecond since which its count has waited
+-- there.
 ---@param set string
 ---@param rank string
 ---@return string?
@@ -76,7 +77,7 @@ if step == READ then
   return table.concat(answer)
 end
 
--- The counts' buckets, and whether each count has another total by now.
+-- The counts' buckets, and whether each count's total has changed since the daemon read it.
 local buckets, has_changed = {}, {}
 for i, value in ipairs(values) do
   local total
@@ -100,7 +101,7 @@ if step == DROP then
       end
     end
   end
-  -- This comes first, because a full Redis refuses only a script's first write.
+  -- Delete first: a Redis that is out of memory refuses only a script's first write, and lets deletions pass.
   if #gone > 0 then
     redis.call('DEL', unpack(gone))
   end
@@ -111,8 +112,8 @@ if step == DROP then
   return 'K'
 end
 
--- `number`, the age of the read, counts back from when the call was sent. If it runs late, changes since the
--- read must not seem reported.
+-- `number` is how long before this call was sent the daemon read the counts. Count back from the sending, not
+-- from now: if the call runs late, changes since the read must not seem reported.
 local sent_at = unpack_at('<d', ARGV[2])
 local read_at = string.format('%.0f', (sent_at - number) / 1000)
 if step ~= CONFIRM then

@@ -1,4 +1,5 @@
--- Keeps the ids of reports for a day. Must match `store::receipt::report_ids`. Follows receipts.lua.
+-- Keeps the idempotency ids of usage reports for a day, longer than those of other requests. Must match
+-- `store::receipt::report_ids`. Concatenated after receipts.lua, which explains steps, pages and the tally.
 --
 -- KEYS     A page's key is the tally's, followed by 'day', the number of such pages, ':' and its own.
 --          The key that ends with 'day' is a second tally, which counts these pages.
@@ -11,7 +12,8 @@ if step_count > 0 and #ARGV[7] > HEAD_BYTES + step_count * STEP_BYTES then
   local ID_BYTES, IDS_MAX = 15, 256
   local steps, begin_receipt, finish_receipt = ARGV[7], begin_step, finish_step
   local pages, flags_at = unpack_at('<I4', steps, HEAD_BYTES + step_count * STEP_BYTES + 1)
-  -- The current step: its number, its fields, its page, and the place of its record there.
+  -- The state of the current step: its number, its fields, its page, and the offset of its id's record in
+  -- that page.
   local number, action, mark, digest, page = 0, 0, '', '', ''
   ---@type string|false, integer?
   local key, at = false, nil
@@ -22,7 +24,8 @@ if step_count > 0 and #ARGV[7] > HEAD_BYTES + step_count * STEP_BYTES then
     return unpack_at('<I4', page, place + 11) * 1000000
   end
 
-  -- Replaces the current page. It lasts as long as its newest record, and counts in the tally until then.
+  -- Writes `records` as the current step's page. The page lasts as long as its newest record, and the tally
+  -- counts it until then.
   ---@param records string
   local function write_page(records)
     local tally_key = keys[last_count + 1] .. 'day'

@@ -1,4 +1,5 @@
--- Appends a message to a mailbox, which keeps its last 512 messages for five seconds.
+-- Appends a message for another daemon to a mailbox: a list that keeps its last 512 messages for five
+-- seconds.
 --
 -- KEYS[1]  the mailbox
 -- ARGV[1]  the message

@@ -1,4 +1,5 @@
--- Stores a value that the member leaves for other daemons, such as a part of the customers. Follows core.lua.
+-- Stores a value that the region's main daemon leaves for other daemons, such as a part of the customer
+-- table. Concatenated after core.lua.
 --
 -- KEYS[2]  its key
 -- ARGV[4]  its content; empty removes it

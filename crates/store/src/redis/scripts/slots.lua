@@ -1,4 +1,6 @@
--- The logs of pooled sliding limits. Follows core.lua, and must match `quota::bucket::slots` exactly.
+-- The logs of sliding-window limits that have a pool. Each admitted token occupies a *slot* for one window,
+-- and the *log* says when the slots free. Concatenated after core.lua, and must match `quota::bucket::slots`
+-- exactly.
 --
 -- The key of such a limit holds a bucket without level or reserve, for the lease. Then come the log's
 -- entries, oldest first, each '<dd': when its slots free, and how many. The newest is there even if it is
@@ -85,7 +87,8 @@ function define_slots()
     log.last, log.used = log.last + tokens, log.used + tokens
   end
 
-  -- Frees slots that were occupied `age` ago. Returns the tokens that found none.
+  -- Refunds `tokens` by freeing slots that were occupied `age` ago. Returns the tokens for which no occupied
+  -- slot was left.
   ---@param log SlotLog
   ---@param tokens number
   ---@param age number

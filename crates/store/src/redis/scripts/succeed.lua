@@ -1,5 +1,6 @@
--- Lets a new session continue the sequence numbers of a member that has stopped cleanly. Follows core.lua and
--- meta.lua. When this call is resent, it also does the work of that session's attach.lua.
+-- Lets a restarted daemon (a new *session*) continue the sequence numbers of its predecessor, which has
+-- stopped cleanly. When this call is resent after a failover, it also claims the buckets for the new session,
+-- as attach.lua did. Concatenated after core.lua and meta.lua.
 --
 -- KEYS[2]  the term (see recovery.lua)
 -- ARGV[4]  '<ddd': the former session, the new one, and the TTL of both keys in microseconds

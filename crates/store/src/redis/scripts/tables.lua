@@ -1,6 +1,9 @@
--- Loads, advances and saves buckets in any state, each as a Lua table. Follows core.lua and slots.lua, and
--- must match `quota::bucket` exactly. Decisions need it only for buckets that are not plain: see
--- take_load.lua.
+-- Loads, refills and saves buckets in any state, each as a Lua table. Decisions need this only for buckets in
+-- a rare state: see take_load.lua. Concatenated after core.lua and slots.lua, and must match `quota::bucket`
+-- exactly.
+--
+-- core.lua explains *reserve* and *overdraft*. A bucket's *history* lists the reserves that applied in turn
+-- while it was idle, each as one *step*.
 --
 -- ARGV[10]  of a decision, if one of its buckets has a history. For each bucket '<dI4I4': the time of the
 --           last step (0: it has none), the place of its steps in ARGV[10], and their number. Then the steps,
@@ -109,7 +112,8 @@ function define_tables()
     end
   end
 
-  -- Puts the overdraft that is not `held` into the level, as missing. See Bucket::restore_overdraft.
+  -- Adds the part of the `overdraft` that the bucket has not `held` to its level, and notes it as `missing`.
+  -- See Bucket::restore_overdraft.
   ---@param bucket Bucket
   ---@param overdraft number
   ---@param held number
@@ -118,7 +122,8 @@ function define_tables()
     bucket.level, bucket.missing, bucket.held = bucket.level + missing, missing, overdraft - missing
   end
 
-  -- Advances a token bucket under a reserve that may have another overdraft. See Bucket::release_overdraft.
+  -- Refills a token bucket up to `now`, under a reserve whose overdraft may have changed. See
+  -- Bucket::release_overdraft.
   ---@param bucket Bucket
   ---@param rate number
   ---@param cap number
@@ -135,8 +140,8 @@ function define_tables()
     restore_overdraft(bucket, overdraft, held)
   end
 
-  -- Moves a token bucket to a new reserve, keeping the number of tokens that it lacks. See
-  -- Bucket::follow_move.
+  -- Gives a token bucket a new reserve after capacity has moved between reserve and pool. The bucket stays as
+  -- many tokens short of full as before. See Bucket::follow_move.
   ---@param bucket Bucket
   ---@param rate number
   ---@param cap number
@@ -162,8 +167,9 @@ function define_tables()
     bucket.held = 0
   end
 
-  -- Advances the stored token bucket of KEYS[k] through its history, and leaves it as if it had just been
-  -- decoded. `now` and `late` stand at the end of each step meanwhile. See Bucket::catch_up.
+  -- Replays on the stored token bucket of KEYS[k] the changes of its limit that it has missed, and leaves it
+  -- as if it had just been decoded. Meanwhile `now` and `late` are set to the end of each step. See
+  -- Bucket::catch_up.
   ---@param bucket Bucket
   ---@param k integer
   local function catch_up(bucket, k)
@@ -362,8 +368,8 @@ function define_tables()
     return buckets
   end
 
-  -- Writes the changed buckets. A key lives until its bucket equals an absent one: full or past its window,
-  -- and past every lease that could be installed twice.
+  -- Writes the changed buckets. A key expires once its bucket is the same as an absent one: it is full or its
+  -- window has ended, and none of its leases could be installed a second time.
   ---@param buckets Bucket[]
   function tables.save(buckets)
     for i = 1, #buckets do

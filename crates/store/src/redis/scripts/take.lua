@@ -1,5 +1,8 @@
 -- Decides a batch of requests, in order. Each takes all of its charges or none. Must match `quota::bucket`
--- exactly. Follows all other files of its script except take_save.lua.
+-- exactly. Concatenated after all other files of its script except take_save.lua.
+--
+-- A *step* is a request's operation on its *receipt* (the record of its idempotency id). *Permits* are the
+-- slots of concurrency limits. An *unconditional* charge is taken even if its request is denied.
 --
 -- KEYS[2..]  buckets; leases of permits; counts of usage; with receipts two tallies and each step's page;
 --            with a sequence number the daemon's numbers; counted limits; pages of reports' ids; with usage
@@ -42,7 +45,8 @@ while at <= last do
   local first, is_allowed = size, true
   flag_count = flag_count + 1
 
-  -- The fast path: nearly every request is usual, and fits.
+  -- The fast path, for a request that is not UNUSUAL and whose charges all fit. Nearly every request takes
+  -- it.
   if is_usual and not is_skipped then
     for place = at + 1, at + n + n, 2 do
       local k = requests[place]
@@ -70,7 +74,8 @@ while at <= last do
     end
     at = at + n + n + 1
   else
-    -- Takes the charges on buckets. The answer keeps the levels before them. A skipped request only reads.
+    -- Take the charges on buckets. Meanwhile `answer` holds the levels before them, for a rollback. A request
+    -- that its receipt skips only reads.
     local verdict_at, needs_write_off, usages = flag_count, false, n
     at, n = at + 1, 0
     while usages > 0 and requests[at] % PER_RULE <= last_bucket do

@@ -1,4 +1,5 @@
--- Adds charges on counted limits to the requests of take.lua. Follows take_load.lua and counted.lua.
+-- Adds charges on *counted limits* (sliding-window counters and logs, and concurrency limits) to the requests
+-- of take.lua. Concatenated after take_load.lua and counted.lua.
 --
 -- ARGV[5]  for each count: see load_counts
 -- ARGV[6]  for each request 'B': the number of its charges on counts; for each '<HBBd': count number
@@ -12,10 +13,10 @@ local ALLOWANCE_BYTES = 50
 
 memory_checked = requests[6] == 0
 local counts = load_counts(numbers_key + 1, table_of, last_plain, numbers_key + #ARGV[5] / ALLOWANCE_BYTES)
--- The place up to which ARGV[6] is read.
+-- The offset of the next unread byte in ARGV[6].
 local offset = 1
 
--- Reads a charge, and applies it in memory.
+-- Reads the next charge from ARGV[6], and applies it in memory.
 local function check_count_charge(is_skipped)
   local number, rule, action, cost, permit_id
   local debt_max, promised = -1, 0
@@ -85,7 +86,8 @@ end
 
 counted_limits = {}
 
--- Takes and answers a request's charges, after those on token buckets. Returns whether all allow it.
+-- Takes a request's charges on counted limits, after those on token buckets, and appends their outcomes to
+-- the answer. Returns whether the request is still allowed.
 function counted_limits.decide(is_allowed, is_skipped)
   local count_charges, n = {}, string.byte(ARGV[6], offset)
   offset = offset + 1

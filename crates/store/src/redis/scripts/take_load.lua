@@ -1,17 +1,20 @@
--- Reads all that a batch of requests needs, and advances its buckets. Follows tables.lua. take.lua describes
--- the call.
+-- Reads all keys that a batch of requests needs, and refills its buckets. Concatenated after tables.lua.
+-- take.lua describes the call, and core.lua the terms.
 --
 -- Nearly all buckets are *plain*: absent, or stored under their current reserve with no lease or a live one.
 -- They stay bare numbers, because a table for each would cost more than all the rest.
 --
--- A key gets a new lifetime with its first write in each PERIOD. Later ones only patch its level, as long as
--- the bucket would be full by the period's end. That takes at most a period from KEEP_MARGIN.
+-- A key gets a new TTL with its first write in each PERIOD. Later writes only *patch* its level in place, as
+-- long as the bucket would be full by the period's end. That uses up at most one period of the TTL's
+-- KEEP_MARGIN.
 local PERIOD = 4000000
--- The PERIOD of a quota whose window is known to last a DAY or more. Its key outlasts the window by 1/32.
+-- LONG_PERIOD replaces PERIOD for a quota whose window is known to last a DAY or more. That is safe because
+-- its key outlasts the window by 1/32.
 local LONG_PERIOD, DAY = 600000000, 86400000000
 -- A number above any level.
 local NEVER = 2 ^ 60
--- The factor of a charge's rule in ARGV[4]: see take.lua.
+-- In ARGV[4], a charge's flags (its rule) are multiplied by this and added to the index of its key: see
+-- take.lua.
 local PER_RULE = 4096
 
 local keys, call, try = KEYS, redis.call, redis.pcall
@@ -35,21 +38,21 @@ if refusal then
   return refusal
 end
 
--- The answer's doubles and flags, and how many of each there are. These lists and the next begin as copies of
--- long enough ones, so that they need not grow.
+-- The answer's doubles and flags, and how many of each there are. These lists and the next are preallocated
+-- by copying a list that is long enough, so that they need not grow.
 ---@type number[], integer, any[], integer
 local answer, size, flags, flag_count = { unpack(requests) }, 2 * last_bucket - 1, { unpack(keys) }, 1
 answer[1], flags[1] = now, 0
--- By key index: the current level, the level as found, and the level above which a patch suffices. A key is
--- written only if its level differs from `found`.
+-- By key index: the current level, the level as loaded, and the level above which a write need not renew the
+-- TTL. A key is written only if its level differs from `found`.
 ---@type number[], (number|false)[], number[]
 local levels, found, patch_from = { unpack(requests, 1, last_count) }, { unpack(requests, 1, last_count) },
   { unpack(requests, 1, last_bucket) }
--- By key index: the level that a charge must leave unless its rule says otherwise. It is the bucket's
--- overdraft.
+-- By key index: the level that an ordinary charge must leave in the bucket. This is the bucket's overdraft.
 ---@type number[]
 local floors = { unpack(requests, 1, last_count) }
--- The remainders that are not 0, the buckets that are not plain, and the logs of sliding limits.
+-- By key index: the refill's remainder unless it is 0, the table of a bucket that is not plain, and the log
+-- of a sliding-window limit.
 ---@type table<integer, number>, table<integer, Bucket>, table<integer, SlotLog>
 local rems, table_of, logs = {}, {}, {}
 -- By key index: the part of the current request's refunds that exceeded the bucket's capacity.
@@ -95,7 +98,8 @@ for k = 2, last_bucket do
   elseif rate == SLIDING then
     length, reserve, rate, cap = value and length % 2 == 1 and string.byte(value, -1), cap, 0, 0
   elseif value then
-    -- The length without the note and the moves, or 0 if they are not those of the shape.
+    -- Subtract the overdraft note and the `CapacityMoves` (see core.lua) from the length. It becomes 0 if
+    -- they differ from the current reserve's.
     if moves + pool > 0 then
       local old_moves, old_pool = unpack_at('<I4d', value, length - MOVES_BYTES + 1)
       length = old_moves == moves and old_pool == pool and length - MOVES_BYTES or 0
@@ -155,7 +159,7 @@ for k = 2, last_bucket do
     end
   end
 
-  -- A bucket that is older than its history's last step may have had other reserves in between, even if its
+  -- A bucket last written before its limit's last change may have had other reserves in between, even if its
   -- stored reserve is the current one.
   if not level or k > last_plain or reserve and moves > 0
     or histories and value
@@ -187,7 +191,8 @@ for k = 2, last_bucket do
   answer[k + k - 1] = cap
 end
 
--- The level of a count of usage is its total. No charge fits an absent one.
+-- For a usage count, `levels` holds its total. An absent count gets a level so low that no charge takes the
+-- fast path.
 for k = last_bucket + 1, last_count do
   local value = stored[k]
   local total = value and unpack_at('<d', value) or -NEVER

@@ -1,11 +1,13 @@
--- Writes what a batch has changed, and answers. Follows take.lua. A plain bucket gets the value that
--- `tables.save` would give it.
+-- Writes the keys that a batch of requests has changed, and returns the answer. Concatenated after take.lua.
+-- A *plain* bucket (one that take_load.lua has kept as bare numbers) gets the value that `tables.save` would
+-- give it.
 
--- Redis blocks while it removes expired keys, and those of a flood would expire as fast as they came. So a
--- call with several buckets keeps its token buckets for up to 30 s longer. The clock's last digits serve as
--- the random number.
+-- Spread the buckets' TTLs, because Redis blocks while it removes many expired keys at once. A call with
+-- several buckets keeps its token buckets for up to 30 s longer. The clock's last digits serve as the random
+-- number.
 local ttl_jitter = last_bucket > 2 and now % 31 * 1000000 or 0
--- Absent buckets of one shape mostly end at the same level, so they share the encoding of the last one.
+-- New buckets with the same rate and capacity mostly end at the same level, so the last one's encoded value
+-- is reused.
 local shared_level, shared_until, shared_value = nil, 0, ''
 
 for k = 2, last_bucket do
@@ -47,7 +49,8 @@ for k = 2, last_bucket do
         lease_rate, extended(push, deadline, fenced_until), fenced_until,
         length >= KEPT_BYTES and string.sub(old, LEASED_BYTES + 1, KEPT_BYTES) or '')
     elseif rate < -1 then
-      -- A new bucket of a quota begins with its standing allotment.
+      -- A new bucket of a quota begins with the tokens that the pool grants the region in every window (its
+      -- standing allotment).
       value = pack('<ddddI4dddddddd', level, now, -1, cap, rem,
         session, 0, 0, 0, -1 - rate, 0, EXACT_MAX, now)
     else
@@ -75,13 +78,13 @@ if step_count > 0 then
   tally.save(keys[last_count + 1])
 end
 
--- Writes the changed counts of usage (see usage.lua). Their lifetime follows from their window, so it is
--- renewed only with the bucket's.
+-- Write the changed usage counts (see usage.lua). A count's TTL follows from its window, so it is renewed
+-- only when its bucket's is.
 local has_copy = ARGV[9] and ARGV[9] ~= ''
 local set_key = #keys - own_key_count - (has_copy and 1 or 0)
 if last_count > last_bucket then
   local counts, now_ms = ARGV[8], format('%d', floor(now / 1000 + 0.5))
-  -- The arguments of ZADD.
+  -- The arguments of the ZADD that lists the changed counts as unreported.
   ---@type any[], integer
   local unreported, n = { unpack(requests, 1, 2 * (last_count - last_bucket)) }, 0
   patch_from[1] = NEVER
@@ -109,7 +112,8 @@ if last_count > last_bucket then
   end
 end
 
--- A full Redis refuses only a script's first write. So a call whose number it refuses has changed nothing.
+-- Store the call's sequence number. A Redis that is out of memory refuses only a script's first write, so if
+-- it refuses this one, the call has changed nothing.
 if numbers then
   local offset, _, number = unpack_at('<ddc8', ARGV[2], SEQUENCE_AT)
   if not (#numbers > offset and patch(keys[numbers_key], numbers, format('%d', offset), number))
@@ -125,8 +129,8 @@ end
 local packed = pack('<c1Hc0' .. string.rep('d', size), 'K', flag_count,
   string.char(unpack(flags, 1, flag_count)), unpack(answer, 1, size))
 if has_copy then
-  -- Keep the copy for a day. A full Redis refuses only a script's first write, and then there is nothing to
-  -- refund.
+  -- Keep a copy of the answer for a day, in case the answer is lost. If Redis refuses this write, it was the
+  -- script's first, and there is nothing to refund.
   try('PSETEX', keys[set_key + 1], '86400000', ARGV[9] .. packed)
 end
 return packed

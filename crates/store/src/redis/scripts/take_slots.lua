@@ -1,5 +1,6 @@
--- Writes a decided request's charges on sliding limits to their logs. Follows take_load.lua. take.lua checks
--- them like any other. A refund has its age in place of the level that it must leave.
+-- Writes a decided request's charges on sliding-window limits to their logs (see slots.lua). take.lua checks
+-- those charges like any other, but a refund carries its age in place of the level that it must leave.
+-- Concatenated after take_load.lua.
 --
 -- Answer  for each such charge: the three numbers of `SlotOutcome::new`
 local occupy_slots, commit_slots
@@ -7,7 +8,8 @@ local occupy_slots, commit_slots
 if slots then
   local not_refunded = {}
 
-  -- Occupies the slots of a usual request that fits, and answers its charges on sliding limits.
+  -- For a request that took the fast path: logs its charges on sliding-window limits, and appends their
+  -- outcomes to the answer.
   ---@param at integer its place in `requests`
   ---@param n integer the number of its charges
   function occupy_slots(at, n)

@@ -1,4 +1,6 @@
--- The tally: how much room and how many keys a shard's receipts take. Follows core.lua.
+-- The *tally*: a key that counts how much capacity (*room*) and how many keys a shard's *receipts* (records
+-- of idempotency ids) use. A *layout* is one number of pages over which receipts have been spread.
+-- Concatenated after core.lua.
 --
 -- It is stored as '<dddH': the lifetime, the room, the keys, and the number of layouts; for each layout
 -- '<dd': its pages and its last issue; for each slice of time, oldest first, '<I4I4I4': its end in seconds,
@@ -19,7 +21,7 @@ local SLICES, SLICE_BYTES = 32, 12
 ---@return Tally
 local function load_tally(stored, lifetime)
   local value, layouts = stored or pack('<dddH', 0, 0, 0, 0), {}
-  -- `first` becomes the place of the oldest slice that counts.
+  -- `first` becomes the offset of the oldest time slice that has not expired.
   local stored_lifetime, all_room, all_keys, layout_count, first = unpack_at('<dddH', value)
   local kept_for = lifetime or stored_lifetime
   for _ = 1, layout_count do
@@ -49,8 +51,8 @@ local function load_tally(stored, lifetime)
     tally.room = tally.room + room
   end
 
-  -- Stores the tally, decoding only the changed slices. No slice falls below zero, even if a receipt that it
-  -- never counted is removed.
+  -- Stores the tally, decoding only the time slices that have changed. No slice falls below zero, even if a
+  -- receipt that it never counted is removed.
   function tally.save(key)
     if not changed[1] then
       return
@@ -80,7 +82,7 @@ local function load_tally(stored, lifetime)
       head = head .. pack('<dd', pages, last_issue)
     end
     head = pack('<dddHc0', kept_for, all_room, all_keys, #head / 16, head)
-    -- The tally must outlast pages with spare records.
+    -- The tally must outlast the pages whose padding records extend their TTL: see receipt_pages.lua.
     put(key, now + 1.5 * kept_for, head .. string.sub(value, first, last) .. newer)
   end
 

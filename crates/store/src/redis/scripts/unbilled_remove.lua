@@ -1,6 +1,8 @@
--- Removes a replica from the unbilled list, or marks it as stopped. Follows core.lua. The call has a sequence
--- number, because an entry that came back after a failover would look like a replica that has gone with
--- usage.
+-- Removes a replica from the unbilled list (see unbilled_update.lua), or marks it as stopped. Concatenated
+-- after core.lua.
+--
+-- The call has a sequence number, so that it survives a failover. An entry that came back would look like a
+-- replica that has died with uncharged usage.
 --
 -- KEYS[2]  the key of unbilled_update.lua
 -- ARGV[4]  the replica's id

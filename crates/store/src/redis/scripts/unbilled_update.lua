@@ -1,4 +1,5 @@
--- Updates a replica's time on the unbilled list. The list lasts as long as unreported usage.
+-- Updates a replica's time on the *unbilled list*, which shows when each further daemon of the region last
+-- had no uncharged usage. The list's TTL is that of unreported usage.
 --
 -- KEYS[1]  the unbilled list: a sorted set
 -- ARGV     the replica's id, and the time

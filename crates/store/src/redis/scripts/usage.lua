@@ -1,4 +1,8 @@
--- Counts usage together with a request's charges. Must match `store::usage`. Follows take_load.lua.
+-- Counts billable usage together with a request's charges. Must match `store::usage`. Concatenated after
+-- take_load.lua.
+--
+-- A *usage count* is the total that one bucket has been charged in one window, for billing. Its *label* is
+-- the encoded description of what it counts.
 --
 -- ARGV[4]  A charge's cost is negated. Its rule is 1 if it is unconditional, plus 2 if it has no label, plus
 --          its `UsageRefund`: 0 for `Whole`, DOWN_TO or AS_BUCKET. The least total follows these two.
@@ -15,7 +19,8 @@ local COUNT_BYTES, LOCAL_BYTES = 34, 9
 local count_usage
 
 if last_count > last_bucket then
-  -- Counts and answers a charge of a decided request that take.lua has not counted. Returns the next place.
+  -- Applies one usage charge of a decided request that did not take the fast path, and appends the count's
+  -- total to the answer. Returns the index in `requests` after the charge.
   ---@param at integer its place in `requests`
   ---@param is_allowed boolean
   ---@param is_skipped boolean
@@ -34,7 +39,7 @@ if last_count > last_bucket then
         cost = max(cost, min(requests[at + 2] - total, 0))
       end
       total = total + cost
-      -- A count is reported unless it is only created.
+      -- A cost makes the count be written and reported. With a cost of zero, a new count is only created.
       levels[k], found[k] = total, cost == 0 and found[k]
     end
     size = size + 1

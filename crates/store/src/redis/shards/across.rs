@@ -1,4 +1,5 @@
-//! Takes a request that spans the shards of a Redis Cluster.
+//! Charges a request whose buckets lie on several shards (hash slots) of a Redis Cluster. A *part* is the
+//! request's charges on one shard.
 //!
 //! A script is atomic on one shard only, so a request takes its charges shard by shard, in order. If one
 //! shard denies, the later shards get a dry run and the earlier ones are rolled back. Until then other
@@ -29,7 +30,7 @@ use receipts::PartReceipts;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
-/// A successful take on one shard, with everything needed to roll it back.
+/// The charges that a request has taken on one shard, with everything needed to roll them back.
 struct ShardTake {
     live: Arc<LiveConnection>,
     part: ShardCharges,
@@ -37,7 +38,8 @@ struct ShardTake {
     taken: Taken,
 }
 
-/// Runs one request across shards. Its steps fail if the data's placement has changed since it began.
+/// Runs one request across shards. Its steps fail if the rule that assigns buckets to shards has changed
+/// since it began.
 #[derive(Clone)]
 pub(super) struct CrossShardTake {
     shards: Shards,
@@ -83,7 +85,8 @@ impl CrossShardTake {
         taken
     }
 
-    /// Treats a part of a failed request like one whose answer came late.
+    /// Refunds in the background what a failed request has taken on one shard, as if that answer had come
+    /// late.
     fn refund(&self, ShardTake { live, part, mut take, taken }: ShardTake, began: Instant) {
         let Ok((lane, clock)) = self.shards.lane(part.shard) else { return };
         clock.convert_times(&mut take);
@@ -91,7 +94,8 @@ impl CrossShardTake {
         tokio::spawn(async move { late::refund_all(&lane, &[(&take, &taken)], began).await });
     }
 
-    /// Counts the usage of a decided request. Returns the totals, and adds what it counted to `applied`.
+    /// Counts the billable usage of a decided request. Returns the totals, and adds each shard's call to
+    /// `applied`, for a refund.
     async fn count_usage(
         &self,
         take: &Take,
@@ -178,7 +182,8 @@ impl CrossShardTake {
                     if is_partial && take.if_late == IfLate::RefundAll {
                         return Err(StoreError::Unknown);
                     }
-                    // Their receipts must stay, or a retry would repeat the unconditional charges.
+                    // Keep the parts that have unconditional charges and a receipt. Without the receipt, a
+                    // retry would repeat those charges.
                     done.retain(|done| done.take.receipt.is_none() || !has_lasting(done));
                     self.roll_back(std::mem::take(done), &mut merged).await;
                     return Err(if is_partial { StoreError::Unknown } else { error });
@@ -201,8 +206,8 @@ impl CrossShardTake {
         }
     }
 
-    /// Reverses earlier takes. Each rollback is a task, so it continues when the request stops waiting for
-    /// it.
+    /// Reverses the charges that are `done` on earlier shards. Each rollback is a task, so it continues when
+    /// the request stops waiting for it.
     async fn roll_back(&self, done: Vec<ShardTake>, merged: &mut Taken) {
         let until = Instant::now() + self.shards.timeout();
         let rollbacks = done.into_iter().map(|ShardTake { live, part, take, taken }| async move {
@@ -224,7 +229,8 @@ impl CrossShardTake {
         }
     }
 
-    /// Applies refunds and releases, after every shard has allowed the request.
+    /// Applies the request's refunds and its releases of concurrency slots, after every shard has allowed the
+    /// request.
     async fn apply_refunds(
         &self,
         take: &Take,
@@ -245,7 +251,8 @@ impl CrossShardTake {
         }
     }
 
-    /// Rolls back on one shard, only under the session of `live`. After `None` the tokens may be lost.
+    /// Rolls charges back on one shard, unless the data was lost or taken over since the connection `live`
+    /// took them. After `None` the tokens may be lost.
     async fn roll_back_on(
         &self,
         shard: usize,

@@ -1,4 +1,7 @@
-//! Decodes the answers to the calls in `calls`.
+//! Decodes the answers of the Lua scripts whose calls the module `calls` encodes.
+//!
+//! A *dataset* is the store's data since it was last empty, and a *session* is one daemon's exclusive use of
+//! it. A *receipt* is the store's record of a request's idempotency id.
 
 use super::encoding::AnswerReader;
 use crate::Prepared;
@@ -18,7 +21,7 @@ pub(in crate::redis) struct KeyCount {
 }
 
 impl KeyCount {
-    /// Adds what another shard on the same server has counted.
+    /// Adds the key count of another shard (hash slot) on the same server.
     pub fn merge(&mut self, other: Self) {
         *self = Self { all: self.all.max(other.all), of_receipts: self.of_receipts + other.of_receipts };
     }
@@ -58,7 +61,7 @@ pub(in crate::redis) fn decode_prepare(
     Ok((now, (0..count).map(one).collect::<Result<_, CallError>>()?))
 }
 
-/// Decodes the store time with which the answer to a numbered call begins.
+/// Decodes the store time with which the answer of a writing script begins.
 pub(in crate::redis) fn decode_time(answer: Bytes) -> Result<Micros, CallError> {
     AnswerReader::open(answer)?.number().map(Micros)
 }
@@ -84,7 +87,7 @@ pub(in crate::redis) fn decode_install(answer: Bytes, count: usize) -> Result<Ve
     (0..count).map(|_| reader.number().map(Tokens)).collect()
 }
 
-/// Decodes the answer of `probe.lua`: whether a script may count the keys.
+/// Decodes the answer of `probe.lua`: whether scripts may call `DBSIZE`.
 pub(in crate::redis) fn decode_probe(answer: Bytes) -> Result<bool, CallError> {
     AnswerReader::open(answer)?.flag()
 }
@@ -95,8 +98,9 @@ pub(in crate::redis) struct HeartbeatAnswer {
     pub time: Micros,
     /// Whether the dataset is marked as full: absent buckets have spent nothing.
     pub full: bool,
-    /// When the session's daemon had last written.
+    /// When the daemon that owns the buckets had last written its heartbeat.
     pub written_at: Micros,
+    /// The region's further daemons that wait for admission, are silent or have stopped.
     pub listed: WaitingReplicas,
 }
 
@@ -106,13 +110,14 @@ pub(in crate::redis) fn decode_heartbeat(answer: Bytes) -> Result<HeartbeatAnswe
     Ok(HeartbeatAnswer { time, full, written_at, listed: reader.listed()? })
 }
 
-/// A new session keeps the buckets.
+/// The answer of `attach.lua` if the new session keeps the stored buckets.
 pub(in crate::redis) const DATA_KEPT: u8 = b'R';
-/// A new session starts without data.
+/// The answer of `attach.lua` if the new session starts without data.
 pub(in crate::redis) const DATA_LOST: u8 = b'L';
-/// Another daemon holds the buckets.
+/// The answer of `attach.lua` if another daemon holds the buckets.
 pub(in crate::redis) const OWNED_BY_OTHER: u8 = b'H';
-/// There is no data to keep, and the daemon may start none.
+/// The answer of `attach.lua` if there is no data to keep, and the daemon is not allowed to start with empty
+/// data.
 pub(in crate::redis) const NOT_STARTED: u8 = b'N';
 
 /// An answer of `attach.lua`.
@@ -126,7 +131,8 @@ pub(in crate::redis) struct AttachAnswer {
     pub start: Micros,
     pub full: bool,
     pub placement: Placement,
-    /// The clock checkpoint in the meta key. `None` if no daemon has written one for this dataset.
+    /// The offset of Redis' clock, as an earlier daemon has stored it. `None` if no daemon has done so for
+    /// this dataset.
     pub checkpoint: Option<ClockCheckpoint>,
 }
 

@@ -1,4 +1,9 @@
 //! Encodes a batch of requests as one call of `take.lua`.
+//!
+//! A *counted limit* is a sliding-window counter or log, or a concurrency limit (*permits*). A bucket's
+//! *shape* is its encoded *reserve*: the part of its limit that the region may spend without a lease. A
+//! *receipt* is the store's record of a request's idempotency id. A *usage count* is the total that one
+//! bucket has been charged in one window, for billing.
 
 use super::calls::SessionKeys;
 use super::encoding::{SHAPE_BYTES, exact, put, put_allowance, put_shape};
@@ -23,12 +28,14 @@ use std::collections::hash_map::Entry;
 pub(in crate::redis) const TAKES_MAX: usize = 128;
 /// The most charges in one call. It bounds how long a call blocks Redis.
 const CALL_CHARGES_MAX: usize = 512;
-/// `WITH_STEP` and `UNUSUAL` are flags, added to the number of a request's charges. See `take.lua`.
+/// Flags that are added to the number of a request's charges. `WITH_STEP` says that the request has an
+/// operation on a receipt, and `UNUSUAL` that it cannot take the fast path. See `take.lua`.
 const WITH_STEP: i64 = 256;
 const UNUSUAL: i64 = 512;
-/// A charge's rule is multiplied by this, and added to the number of its key.
+/// Packs a charge's flags (its *rule*) and the index of its key into one number: the rule is multiplied by
+/// this, and added to the index.
 const PER_RULE: i64 = 4_096;
-/// The number of the first bucket's key. The meta key precedes it.
+/// The index in Lua's `KEYS` of the first bucket. The key that records the buckets' owner precedes it.
 const FIRST_KEY: u16 = 2;
 
 const _: () = assert!(2 * CHARGES_MAX < 256 && 2 * CALL_CHARGES_MAX + 2 < 4_096, "the sums are unambiguous");
@@ -38,7 +45,8 @@ const _: () = assert!(2 * CHARGES_MAX < 256 && 2 * CALL_CHARGES_MAX + 2 < 4_096,
 pub(in crate::redis) struct TakeBatch {
     /// The batch is for `take_counts.lua`, and also accepts charges on counted limits.
     counted: bool,
-    /// A request on counted limits does more than release permits, so a full Redis must refuse the batch.
+    /// Some request of a batch with counted limits does more than release permits, so a Redis that is out of
+    /// memory must refuse the batch.
     needs_memory: bool,
     /// The token buckets, each with its index in `bucket_ids`, its reserve, and its level if absent.
     buckets: BucketMap<(u16, ReserveShape, AbsentBucket)>,
@@ -47,25 +55,26 @@ pub(in crate::redis) struct TakeBatch {
     histories: BatchHistories,
     counts: BucketMap<(u16, CountKind, Allowance)>,
     count_ids: Vec<BucketId>,
-    /// The counted limits for which the region may hold a lease.
+    /// The concurrency limits for which the region may hold a lease.
     permit_leases: Vec<BucketId>,
     allowances: Vec<u8>,
-    /// The charges on counted limits.
+    /// The encoded charges on counted limits.
     count_charges: Vec<u8>,
     receipts: ReceiptSteps,
     usage: BatchUsage,
     /// The encoded charges on token buckets and on counts of usage.
     requests: Vec<i64>,
-    /// The indexes in `requests` of charges of usage. Their key numbers are relative to the first count of
-    /// usage until the call is encoded.
+    /// The positions in `requests` of the charges of usage. Until the call is encoded, their key indexes
+    /// count from the first usage count's key.
     usage_positions: Vec<usize>,
     layout: BatchLayout,
     charges: usize,
-    /// See [`Take::edition`].
+    /// On a replica daemon: the version of the policies that the requests follow. See [`Take::edition`].
     edition: u64,
-    /// The only dataset that may serve the batch.
+    /// The id of the only dataset (Redis' data since it was last empty) that may serve the batch.
     pub dataset_id: Option<u64>,
-    /// The batch counts usage without a receipt, which must be refunded if the answer is lost.
+    /// Redis must keep a copy of the answer. The batch counts usage without a receipt, which must be refunded
+    /// if the answer is lost.
     needs_copy: bool,
 }
 
@@ -74,16 +83,16 @@ pub(in crate::redis) struct TakeBatch {
 pub(in crate::redis) struct CallOptions<'a> {
     /// The key of the daemon's sequence numbers, and this call's number.
     pub sequence: Option<(&'a Key, SequenceNumber)>,
-    /// Where Redis is to keep the answer, if the batch has usage.
+    /// Where Redis is to keep a copy of the answer, if the batch has usage.
     pub copy: Option<AnswerCopy>,
     /// The server has refused `SETRANGE`, so whole values are written.
     pub lacks_setrange: bool,
-    /// The server has said that no receipt has a key of its own, so the call names none.
+    /// The server has no receipts in the old format with one key each, so the call leaves out those keys.
     pub lacks_own_keys: bool,
 }
 
 impl TakeBatch {
-    /// A batch that accepts any request.
+    /// An empty batch that also accepts charges on counted limits.
     pub fn counted() -> Self {
         Self { counted: true, ..Self::default() }
     }
@@ -157,8 +166,8 @@ impl TakeBatch {
         self.counted && !self.layout.requests.is_empty() && self.needs_memory == take.only_releases()
     }
 
-    /// Converts quota windows and the times of changes from the daemon's monotonic clock to Redis' clock: see
-    /// [`AbsentBucket::on_store_clock`].
+    /// Converts the times of quota windows and of limit changes from the daemon's monotonic clock to Redis'
+    /// clock: see [`AbsentBucket::on_store_clock`].
     pub fn convert_times(&mut self, clock_offset: Micros) {
         self.histories.convert_times(clock_offset);
         let mut bytes = Vec::new();
@@ -185,7 +194,7 @@ impl TakeBatch {
         self.needs_copy = self.has_usage();
     }
 
-    /// Whether Redis must keep the answer, in case that it is lost.
+    /// Whether Redis must keep a copy of the answer, in case the answer is lost.
     pub fn needs_copy(&self) -> bool {
         self.needs_copy
     }
@@ -271,7 +280,7 @@ impl TakeBatch {
         let data = take.accounts.dataset_id;
         let conflicts = |charge: &Charge| match charge {
             Charge::Bucket(c) => {
-                // A quota's account may have opened more between the two requests.
+                // A `split` quota's capacity in the store may have grown between the two requests.
                 let grows =
                     |shape: &ReserveShape| data.is_some() && shape.is_windowed() && c.shape.is_windowed();
                 let earlier = self.buckets.get(&c.bucket);
@@ -293,7 +302,7 @@ impl TakeBatch {
             || take.charges.iter().any(conflicts)
     }
 
-    /// The index of the charge's bucket, which it adds if need be.
+    /// The index in the batch of the charge's bucket. Adds the bucket if it is new.
     fn index_of(&mut self, charge: &TakeCharge) -> u16 {
         let next = u16::try_from(self.bucket_ids.len()).unwrap_or(u16::MAX);
         match self.buckets.entry(charge.bucket) {
@@ -378,9 +387,9 @@ impl TakeBatch {
 /// The script that runs a [`TakeBatch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::redis) enum TakeScript {
-    /// `take.lua`
+    /// `take.lua`, for token buckets only.
     Buckets,
-    /// `take_counts.lua`
+    /// `take.lua` with `take_counts.lua`, which adds counted limits.
     Counts,
 }
 

@@ -1,4 +1,10 @@
-//! The names of a shard's keys, and the calls on them. Takes have their own module, `batch`.
+//! Builds the names of one shard's Redis keys, and encodes the script calls on them. The module `batch`
+//! encodes the calls that decide requests.
+//!
+//! A *shard* is a single Redis server, or one of the hash slots that hold the buckets in a Redis Cluster. The
+//! *meta key* records which daemon owns the buckets. A *dataset* is the store's data since it was last empty,
+//! and a *session* is one daemon's exclusive use of it. A *replica* is a further daemon of the region. It has
+//! no session, and names its *edition* (its version of the policies) instead.
 
 use super::encoding::{doubles, exact, exact_u64, put, put_allowance, put_shape};
 use crate::link::CustomersPart;
@@ -17,9 +23,9 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{AbsentBucket, BucketId, LeaseEnd, Liveness, ReserveShape, ShrinkTarget};
 use quorate_quota::counted::{Allowance, CountKind};
 
-/// The length of the dataset's part of a key.
+/// The number of characters in a key that identify the dataset.
 const DATASET_CHARS: usize = 6;
-/// The length of the bucket's part of a key.
+/// The number of characters in a key that identify the bucket.
 const BUCKET_CHARS: usize = 22;
 
 /// The prefix of a shard's keys. It starts with the format version, so a daemon with another format sees a
@@ -54,16 +60,17 @@ impl KeyPrefix {
         ["a", "b"].map(|name| Key::from(format!("{}probe-{name}", self.base))).into()
     }
 
-    /// The key of the member's edition for replicas.
+    /// The key of the policies that the region's main daemon publishes for its replicas.
     pub fn edition(&self) -> Key {
         Key::from(format!("{}terms", self.base))
     }
 
+    /// The key of the news for replicas that changes more often than the policies.
     pub fn bulletin(&self) -> Key {
         Key::from(format!("{}bulletin", self.base))
     }
 
-    /// The key of a part of the customers. Like the edition's, it is the same in all datasets.
+    /// The key of one part of the customer table for replicas. It is the same in all datasets.
     pub fn customers_part(&self, part: CustomersPart) -> Key {
         Key::from(match part {
             CustomersPart::Index => format!("{}customers", self.base),
@@ -71,7 +78,7 @@ impl KeyPrefix {
         })
     }
 
-    /// The key of the installation's record.
+    /// The key of the record that says to which data folder (installation) this Redis belongs.
     pub(super) fn installation(&self) -> Key {
         Key::from(format!("{}installation", self.base))
     }
@@ -85,14 +92,15 @@ impl KeyPrefix {
         Key::from(format!("{}meta-by-customer", self.base))
     }
 
-    /// The names that the meta key can have: see `placement.lua`.
+    /// The names that the meta key can have. On a Redis Cluster, its name shows how buckets are assigned to
+    /// shards: see `placement.lua`.
     pub fn metas(&self) -> Vec<Key> {
         let is_in_cluster = self.base != self.root;
         std::iter::once(self.meta()).chain(is_in_cluster.then(|| self.meta_by_customer())).collect()
     }
 }
 
-/// The mark that a heartbeat sets on the dataset.
+/// Whether a heartbeat marks the dataset so that absent buckets count as full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::redis) enum DatasetMark {
     Unchanged,
@@ -107,7 +115,8 @@ pub(in crate::redis) struct SessionKeys {
     pub dataset_id: u64,
     pub placement: Placement,
     pub(super) meta: Key,
-    /// Under placement by customer: the key that takes the usual meta key's name. See `placement.lua`.
+    /// If buckets are assigned to shards by customer, the meta key has another name. This is then its usual
+    /// name, which holds a placeholder. See `placement.lua`.
     barrier: Option<Key>,
     /// The first argument of each call: the session and the dataset.
     pub(super) session_arg: Bytes,
@@ -142,19 +151,19 @@ impl SessionKeys {
         Self { placement, meta, barrier, ..self }
     }
 
-    /// A dataset's keys, for use outside a session. Their calls can read, and a replica's can take under
-    /// [`Self::under_edition`].
+    /// A dataset's keys, for use outside a session. Calls built with them can read, and a replica can charge
+    /// with [`Self::under_edition`].
     pub fn without_session(prefix: &KeyPrefix, dataset_id: u64) -> Self {
         Self::new(prefix, 0, dataset_id)
     }
 
-    /// Matches the keys of the shard's counts of usage, whichever dataset they belong to.
+    /// A `SCAN` pattern for the keys of the shard's usage counts, whichever dataset they belong to.
     pub fn counts_of_any_dataset(&self) -> String {
         let base = &self.prefix[..self.prefix.len() - DATASET_CHARS];
         format!("{base}{}u", "?".repeat(DATASET_CHARS + BUCKET_CHARS))
     }
 
-    /// Matches the keys of the dataset's buckets, for `SCAN`. No prefix has a wildcard.
+    /// A `SCAN` pattern for the keys of the dataset's buckets. Key prefixes never contain wildcards.
     pub fn bucket_pattern(&self) -> String {
         format!("{}{}", self.prefix, "?".repeat(BUCKET_CHARS))
     }
@@ -178,7 +187,7 @@ impl SessionKeys {
         self.suffixed(id, "")
     }
 
-    /// The key of the region's lease on a bucket's permits.
+    /// The key of the region's lease on a concurrency limit.
     pub fn permit_lease(&self, id: &BucketId) -> Key {
         self.suffixed(id, "s")
     }
@@ -187,7 +196,7 @@ impl SessionKeys {
         Key::from(self.joined(&[*id], suffix))
     }
 
-    /// The keys of all `ids`, which share one allocation.
+    /// The key of each bucket in `ids`, followed by `suffix`. The keys share one allocation.
     pub(super) fn all_suffixed(&self, ids: &[BucketId], suffix: &str) -> impl Iterator<Item = Key> + use<> {
         let (mut joined, length) =
             (self.joined(ids, suffix), self.prefix.len() + BUCKET_CHARS + suffix.len());
@@ -213,8 +222,9 @@ impl SessionKeys {
         Key::from(format!("{}absent", self.prefix))
     }
 
-    /// A call of `heartbeat.lua`. A `ttl` of zero only reads. Without a `checkpoint` the stored one stays.
-    /// The answer lists the replicas that have been silent for `silence`, unless that is zero.
+    /// Encodes a call of `heartbeat.lua`. With a `ttl` of zero it only reads. Without a clock `checkpoint`
+    /// the stored one stays. The answer lists the replicas that have been silent for `silence`, unless that
+    /// is zero.
     pub fn heartbeat(
         &self,
         ttl: Micros,
@@ -236,7 +246,8 @@ impl SessionKeys {
         }
     }
 
-    /// A call of `renew.lua`. The liveness is on the shard's clock.
+    /// Encodes a call of `renew.lua`. The `liveness` (the deadline of the region's leases) is on the shard's
+    /// clock.
     pub fn renew(
         &self,
         (time_range, checkpoint): (TimeRange, ClockCheckpoint),
@@ -273,7 +284,8 @@ impl SessionKeys {
         self.call_on_keys(time_range, keys.collect(), Vec::new())
     }
 
-    /// A call on bucket keys that needs no reserve shapes.
+    /// Encodes a call on the meta key and these `keys`, for a script that needs no rates or capacities of
+    /// buckets.
     pub fn call_on_keys(&self, time_range: TimeRange, mut keys: Vec<Key>, rest: Vec<u8>) -> ScriptCall {
         keys.insert(0, self.meta.clone());
         self.call(time_range, keys, Vec::new(), rest)
@@ -290,7 +302,7 @@ impl SessionKeys {
         self.call(time_range, keys, shapes, rest)
     }
 
-    /// Encodes `prepares`, which must either all be for permits, or none of them.
+    /// Encodes a call that shrinks leases. Either all `prepares` must be for concurrency limits, or none.
     pub fn prepare_any(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
         let encode =
             if prepares.iter().any(Prepare::is_of_permits) { Self::prepare_permits } else { Self::prepare };
@@ -313,7 +325,7 @@ impl SessionKeys {
             for number in [exact_u64(lease.seq), i64::from(lease.push)] {
                 put(&mut rest, number);
             }
-            // An allotment is negative if the region has returned part of its reserve.
+            // A quota's lease is negative if the region has returned part of its own reserve to the pool.
             let burst = if lease.end == LeaseEnd::WithWindow { lease.burst.0 } else { exact(lease.burst.0) };
             for amount in [exact(lease.granted.0), burst, exact(lease.rate.0), exact(lease.end.deadline().0)]
             {
@@ -381,8 +393,8 @@ impl SessionKeys {
     }
 }
 
-/// Encodes what a bucket keeps, as `prepare.lua` describes. `prepare_permits.lua` takes only the first
-/// number.
+/// Encodes how much of its lease a bucket keeps, as `prepare.lua` describes. `prepare_permits.lua` takes only
+/// the first number.
 fn keep_on_wire(keep: KeptLease) -> [i64; 5] {
     match keep {
         KeptLease::Lease(ShrinkTarget { burst, rate, tokens, keeps_empty_burst, kept }) => {

@@ -1,4 +1,4 @@
-//! Writes and reads the packed values that all scripts use.
+//! Writes and reads the packed values that all Lua scripts in Redis use.
 
 use crate::redis::error::CallError;
 use crate::redis::placement::Placement;
@@ -37,7 +37,7 @@ impl AnswerReader {
         Ok(self.number()? == 1)
     }
 
-    /// Reads a sliding limit's log, with its times counted from `now`.
+    /// Reads a sliding-window limit's log: when its used tokens become available again, counted from `now`.
     pub(super) fn forecast(&mut self, now: Micros) -> Result<Forecast, CallError> {
         let entries = (0..self.number()?).map(|_| Ok((Micros(self.number()?) - now, Tokens(self.number()?))));
         entries.collect::<Result<Vec<_>, _>>().map(Forecast::of)
@@ -62,7 +62,8 @@ pub(super) fn malformed() -> CallError {
     CallError::Unknown("an answer is cut short or not one of its scripts'".to_owned())
 }
 
-/// Encodes an allowance for `load_counts` in `counted.lua`.
+/// Encodes how much of a sliding-window or concurrency limit the region may use, for `load_counts` in
+/// `counted.lua`.
 pub(super) fn put_allowance(to: &mut Vec<u8>, kind: CountKind, allowance: &Allowance) {
     let Allowance { limit, span, capped_until, cap, loss_span, forgives_loss, whole, leased } = *allowance;
     to.push(kind.script_code());
@@ -72,10 +73,11 @@ pub(super) fn put_allowance(to: &mut Vec<u8>, kind: CountKind, allowance: &Allow
     to.push(u8::from(leased.is_some()) + 2 * u8::from(forgives_loss));
 }
 
-/// The length that [`put_shape`] writes.
+/// The number of bytes that [`put_shape`] writes for one bucket.
 pub(super) const SHAPE_BYTES: usize = 56;
 
-/// Encodes a bucket's reserve as `core.lua` describes it.
+/// Encodes a bucket's reserve (the rate and capacity that the region has without a lease) and its level if
+/// absent, as `core.lua` describes.
 pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: AbsentBucket) {
     const SLIDING: i64 = EXACT_MAX + 1;
     const UNSTATED: i64 = -1;
@@ -94,7 +96,8 @@ pub(super) fn put_shape(to: &mut Vec<u8>, shape: ReserveShape, initial: AbsentBu
     numbers.into_iter().for_each(|number| put(to, number));
 }
 
-/// Encodes a window's start as a time that the scripts can compare with their dataset's start.
+/// Encodes a quota window's start as a time that the scripts can compare with the time at which Redis was
+/// last empty.
 fn start_on_wire(start: WindowStart) -> i64 {
     match start {
         WindowStart::At(start) => start.0,

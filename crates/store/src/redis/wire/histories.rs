@@ -1,4 +1,7 @@
-//! Encodes the histories of a batch's token buckets, as `tables.lua` describes them.
+//! Encodes, for `tables.lua`, the past changes of the limits of a batch's token buckets.
+//!
+//! A bucket's *history* lists the rates and capacities that applied in turn, each as one *step*. With it, a
+//! bucket that was idle through several changes refills correctly.
 
 use super::encoding::{exact, put};
 use bytes::BufMut;
@@ -7,13 +10,15 @@ use quorate_quota::bucket::{HistoryStep, ReserveHistory};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The length of each bucket's header: the time of its last change, and the offset and number of its steps.
 const HEAD_BYTES: usize = 16;
 
+/// The past limit changes of a batch's token buckets, by each bucket's index in the batch.
 #[derive(Debug, Default)]
 pub(super) struct BatchHistories(BTreeMap<u16, ReserveHistory>);
 
 impl BatchHistories {
-    /// Sets the history of the bucket with this `index`, unless it has one already.
+    /// Sets the past limit changes of the bucket with this `index` in the batch, unless they are set already.
     pub(super) fn add(&mut self, index: u16, history: &ReserveHistory) {
         self.0.entry(index).or_insert_with(|| history.clone());
     }
@@ -22,8 +27,8 @@ impl BatchHistories {
         self.0.values_mut().for_each(|history| *history = history.on_store_clock(clock_offset));
     }
 
-    /// Encodes the histories for a batch with this many `buckets`. `None` if there are none. Buckets of one
-    /// policy share their steps.
+    /// Encodes the limit changes as the script's argument, for a batch with this many `buckets`. `None` if
+    /// there are none. Buckets of one policy share their steps.
     pub(super) fn into_arg(self, buckets: usize) -> Option<Vec<u8>> {
         if self.0.is_empty() {
             return None;

@@ -1,4 +1,5 @@
-//! The key, calls and answers of `installation.lua`.
+//! Encodes the calls of `installation.lua` and decodes its answers. That script reads and writes the *record*
+//! that says to which data folder (*installation*) this Redis belongs.
 
 use super::calls::KeyPrefix;
 use super::encoding::{AnswerReader, doubles, exact_u64};
@@ -9,7 +10,8 @@ use crate::redis::timeouts::META_TTL;
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
 
-/// The installation's record and the last session, as one read of Redis has found them.
+/// What one read of Redis has found of earlier daemons: the installation's record and the last owner of the
+/// buckets.
 pub(in crate::redis) struct FoundTraces {
     pub time: Micros,
     pub traces: Traces,
@@ -27,7 +29,7 @@ impl KeyPrefix {
         self.write_record("replace", found.stored.clone(), record)
     }
 
-    /// Writes the `record` while its session is current.
+    /// A call that writes the `record`, if the daemon's session that it names still owns the buckets.
     pub fn renew_record(&self, record: &Record) -> ScriptCall {
         self.write_record("renew", doubles(&[exact_u64(record.session)]), record)
     }

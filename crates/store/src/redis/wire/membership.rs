@@ -1,4 +1,8 @@
-//! The keys, calls and answers of numbered calls, of the membership and of recoveries.
+//! Encodes the calls and decodes the answers by which the store survives a failover without losing writes.
+//!
+//! Each writing call has a *sequence number*. In a *recovery*, the region's main daemon (its *member*)
+//! resends the calls that a server lacks. Each recovery has a rising number, its *term*. The *membership* is
+//! the sorted set of the further daemons (*replicas*) that may write.
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, doubles, exact_u64, malformed, put};
@@ -17,13 +21,15 @@ use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::EXACT_MAX;
 
-/// Scores in the membership, which `membership.lua` describes.
+/// Special scores in the membership, by which a replica asks for a recovery or says that it has stopped. See
+/// `membership.lua`.
 const REQUESTS_RECOVERY: i64 = -2;
 const LEAVES: i64 = -4;
 /// Where the sequence number begins in a call's second argument.
 const SEQUENCE_AT: usize = 16;
 
-/// Appends a `sequence`, and the `expected` numbers of all writers, to a call's second argument.
+/// Appends a call's `sequence` number to its second argument, followed by the `expected` numbers of the
+/// daemon's answered calls.
 pub(super) fn with_sequence(head: &[u8], sequence: Option<SequenceNumber>, expected: &[u64]) -> Bytes {
     let sequence = sequence
         .map_or([1, 0, 0], |sequence| [1 + 8 * sequence.writer as u64, sequence.after, sequence.number]);
@@ -39,8 +45,8 @@ pub(in crate::redis) fn resent_range(at: Micros) -> TimeRange {
 }
 
 impl ScriptCall {
-    /// Adds the `key` of the daemon's numbers and a `sequence` number to the call, for `sequence.lua`.
-    /// Without a `sequence`, the call only checks the `expected` numbers.
+    /// Adds a `sequence` number to the call, and the `key` under which Redis stores the daemon's numbers, for
+    /// `sequence.lua`. Without a `sequence`, the call only checks that Redis has the `expected` numbers.
     pub(in crate::redis) fn numbered(
         mut self,
         key: &Key,
@@ -52,7 +58,7 @@ impl ScriptCall {
         self
     }
 
-    /// This call with its time range replaced.
+    /// This call, with a new range of time in which it may run.
     pub(in crate::redis) fn within(mut self, (from, until): TimeRange) -> Self {
         self.args[1] = doubles(&[from.0, until.0]);
         self
@@ -77,6 +83,7 @@ impl ScriptCall {
 }
 
 impl AnswerReader {
+    /// Reads the replicas for which the member must act, from the end of a heartbeat's answer.
     pub(super) fn listed(&mut self) -> Result<WaitingReplicas, CallError> {
         let mut listed = WaitingReplicas::default();
         while !self.0.is_empty() {
@@ -91,7 +98,7 @@ impl AnswerReader {
     }
 }
 
-/// A step of `recovery.lua`, which describes each.
+/// The operations of `recovery.lua`, which describes each.
 #[derive(Clone, Copy)]
 pub(in crate::redis) enum RecoveryCall<'a> {
     Begin,
@@ -100,7 +107,7 @@ pub(in crate::redis) enum RecoveryCall<'a> {
     Close { server: &'a ServerInfo, is_full: bool },
 }
 
-/// A step of `enrol.lua`, which describes each.
+/// A replica's or standby's operations in `enrol.lua`, which describes each.
 pub(in crate::redis) enum EnrolStep {
     Heartbeat,
     Deposit(Vec<u8>),
@@ -121,7 +128,7 @@ impl SessionKeys {
         Key::from(format!("{}term", self.prefix))
     }
 
-    /// The key of the membership of replicas that may write.
+    /// The key of the sorted set of the replicas that may write.
     pub(super) fn membership(&self) -> Key {
         Key::from(format!("{}writers", self.prefix))
     }
@@ -146,7 +153,7 @@ impl SessionKeys {
         ]
     }
 
-    /// Rewrites any daemon's `call` so that it runs under this `session`.
+    /// Rewrites any daemon's `call` so that it runs as the member with this `session` number.
     pub fn under_session(&self, session: u64, mut call: ScriptCall) -> ScriptCall {
         if let Some(session_arg) = call.args.first_mut() {
             *session_arg = doubles(&[exact_u64(session), exact_u64(self.dataset_id)]);
@@ -154,7 +161,7 @@ impl SessionKeys {
         call
     }
 
-    /// A call of `admit.lua`.
+    /// Encodes a call of `admit.lua`, which changes the set of replicas that may write.
     pub fn admit(&self, time_range: TimeRange, change: &MembershipChange) -> ScriptCall {
         let (mut keys, mut replicas) = (vec![self.membership()], Vec::new());
         let silences =
@@ -168,7 +175,8 @@ impl SessionKeys {
         self.call_on_keys(time_range, keys, doubles(&replicas).into())
     }
 
-    /// A call of `succeed.lua`.
+    /// Encodes a call of `succeed.lua`, which lets the `new` session continue the sequence numbers of the
+    /// `former`.
     pub fn succeed(&self, time_range: TimeRange, former: u64, new: u64) -> ScriptCall {
         let sessions = doubles(&[exact_u64(former), exact_u64(new), META_TTL.0]);
         self.call_on_keys(time_range, vec![self.term()], sessions.into())
@@ -195,6 +203,7 @@ impl SessionKeys {
         ScriptCall { keys, args }
     }
 
+    /// Encodes a call of `enrol.lua`, for the `replica` with this id and highest known `term`.
     pub fn enrol(&self, (replica, term): (u64, u64), expected: &[u64], step: EnrolStep) -> ScriptCall {
         let head = doubles(&[exact_u64(replica), exact_u64(term)]);
         let mut args = vec![self.session_arg.clone(), with_sequence(&head, None, expected)];
@@ -220,7 +229,8 @@ fn open_recovery(answer: Bytes) -> Result<(Micros, u64, AnswerReader), CallError
     Ok((Micros(reader.number()?), reader.unsigned()?, reader))
 }
 
-/// The answer to [`RecoveryCall::Open`], which has asked for the numbers of these `stopped` replicas.
+/// Decodes the answer to [`RecoveryCall::Open`], which has asked for the sequence numbers of these `stopped`
+/// replicas.
 pub(in crate::redis) fn decode_open(
     answer: Bytes,
     stopped: impl Iterator<Item = u64>,
@@ -249,7 +259,7 @@ fn values(mut rest: Bytes) -> Result<Vec<Bytes>, CallError> {
     Ok(values)
 }
 
-/// Decodes the value of a daemon's numbers: see `numbers.lua`.
+/// Decodes the stored value of a daemon's sequence numbers: see `numbers.lua`.
 pub(in crate::redis) fn decode_numbers(value: Bytes) -> Result<Vec<u64>, CallError> {
     let mut reader = AnswerReader(value.slice(value.len().min(1)..));
     (0..reader.0.len().div_ceil(8)).map(|_| reader.unsigned()).collect()

@@ -1,4 +1,8 @@
 //! The keys, arguments and answers of `receipts.lua`.
+//!
+//! A *receipt* is the store's record of a request's idempotency id. A *step* is one request's operation on
+//! its receipt. Redis packs receipts into strings called *pages*, and a *tally* key counts how much capacity
+//! they use.
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
@@ -13,22 +17,24 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::num::NonZeroU32;
 
-/// Added to the action of a step that [is brief](ReceiptKept::Briefly).
+/// A flag in a step's action byte: the receipt is [kept only briefly](ReceiptKept::Briefly).
 const BRIEF: u8 = 8;
-/// Added to a step's action if an earlier step of the call has the same page, and so may have changed it.
+/// A flag in a step's action byte: an earlier step of the call uses the same page, and so may have changed
+/// it.
 const SAME_PAGE: u8 = 16;
-/// Added to the action of a step that [applies without a receipt](ReceiptKept::MayHaveExpired).
+/// A flag in a step's action byte: the step [applies even if its receipt has
+/// expired](ReceiptKept::MayHaveExpired).
 const MAY_HAVE_EXPIRED: u8 = 32;
 /// The length of an encoded step.
 const STEP_BYTES: usize = 43;
 
-/// The receipt steps of one call.
+/// The operations on receipts in one call.
 #[derive(Debug, Default)]
 pub(super) struct ReceiptSteps {
-    /// The limits of the first step. Those of the other steps may differ only in `max`.
+    /// The receipts' lifetime and capacity, from the first step. The other steps may differ only in `max`.
     limits: Option<ReceiptLimits>,
     ids: Vec<ReceiptId>,
-    /// The number of each step's page.
+    /// For each step, the number of the page that holds its receipt.
     pages: Vec<u32>,
     /// The indices of the steps whose ids are [kept for a day](ReceiptKept::ForADay).
     report_id_steps: Vec<usize>,
@@ -77,7 +83,7 @@ impl ReceiptSteps {
         to.put_u32_le(page_selector(step.id));
     }
 
-    /// Appends the keys of the tallies and of the steps' pages.
+    /// Appends the keys that count the shard's receipts, and the key of each step's page.
     pub fn push_pages(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
         if let Some(ReceiptLimits { pages, .. }) = self.limits {
             keys.extend([session.receipt_tally(), Key::from(format!("{}receipts", session.prefix))]);
@@ -90,7 +96,7 @@ impl ReceiptSteps {
         session.all_suffixed(&self.ids.iter().map(|id| BucketId(id.0)).collect::<Vec<_>>(), "r")
     }
 
-    /// Appends the keys that `report_ids.lua` uses.
+    /// Appends the keys that `report_ids.lua` uses to remember the ids of usage reports for a day.
     pub fn push_report_ids(&self, session: &SessionKeys, keys: &mut Vec<Key>) {
         let Some(pages) = self.limits.map(ReceiptLimits::pages_of_report_ids) else { return };
         let numbers = self.report_id_steps.iter().map(|step| page_selector(self.ids[*step]) % pages);
@@ -109,24 +115,24 @@ impl ReceiptSteps {
     }
 }
 
-/// The number that selects a receipt's page: the last four bytes of its id, which is a digest. The first
-/// bytes may select the shard, and mark the record. Part of the stored format.
+/// The number that selects a receipt's page: the last four bytes of its id, which is a hash. The first bytes
+/// may select the shard, and identify the receipt within its page. Part of the stored format.
 fn page_selector(ReceiptId([.., a, b, c, d]): ReceiptId) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
 
 impl SessionKeys {
-    /// The key that counts the room and keys of the shard's receipts. See `tally.lua`.
+    /// The key that counts how much capacity and how many keys the shard's receipts use. See `tally.lua`.
     pub(super) fn receipt_tally(&self) -> Key {
         Key::from(format!("{}ids", self.prefix))
     }
 
-    /// The key that counts the pages of report ids. See `report_ids.lua`.
+    /// The key that counts the pages of usage reports' ids. See `report_ids.lua`.
     pub(super) fn report_id_tally(&self) -> Key {
         Key::from(format!("{}idsday", self.prefix))
     }
 
-    /// A call of `receipt_room.lua`.
+    /// Encodes a call of `receipt_room.lua`, which reads how much capacity the shard's receipts use.
     pub fn receipt_room(&self, time_range: TimeRange) -> ScriptCall {
         self.call_on_keys(time_range, vec![self.receipt_tally()], Vec::new())
     }
@@ -147,7 +153,7 @@ pub(in crate::redis) fn decode_receipt_room(answer: Bytes) -> Result<u64, CallEr
 }
 
 impl AnswerReader {
-    /// The answer to a step with this `outcome`. `None` if its request was denied.
+    /// Decodes the result of a receipt step, given its `outcome` byte. `None` if its request was denied.
     pub(super) fn receipt(&mut self, outcome: u8) -> Result<Option<ReceiptOutcome>, CallError> {
         Ok(Some(match outcome {
             0 => return Ok(None),

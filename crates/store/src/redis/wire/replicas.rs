@@ -1,4 +1,8 @@
-//! The keys, calls and answers through which a member and its replicas communicate.
+//! The keys, calls and answers through which a region's main daemon (its *member*) and its further daemons
+//! (*replicas*) communicate.
+//!
+//! The member publishes an *edition* (a version of the policies), a *bulletin* (frequent news) and a *gate*
+//! (which editions replicas may use, and until when). The *meta key* records which daemon owns the buckets.
 
 use super::calls::{KeyPrefix, SessionKeys};
 use super::encoding::{AnswerReader, doubles, exact_u64};
@@ -15,7 +19,7 @@ use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{BucketId, DatasetOrigin};
 
-/// The length of a run id or a replication id.
+/// The length of Redis' `run_id` or replication id.
 const ID_BYTES: usize = 40;
 
 impl SessionKeys {
@@ -26,11 +30,13 @@ impl SessionKeys {
         })
     }
 
+    /// The key of the sorted set that shows when each replica last had no uncharged usage.
     pub fn unbilled(&self) -> Key {
         Key::from(format!("{}roll", self.prefix))
     }
 
-    /// The key that says how much of a quota's bucket is open.
+    /// The key that tells replicas how many tokens of a `split` quota's bucket the member has released for
+    /// spending.
     pub fn opened(&self, id: &BucketId) -> Key {
         Key::from(Bytes::from([self.bucket(id).as_bytes(), b"o"].concat()))
     }
@@ -39,19 +45,21 @@ impl SessionKeys {
         self.call_on_keys(time_range, vec![self.mailbox(Mailbox::Member), prefix.bulletin()], Vec::new())
     }
 
-    /// The key of the lease loop's note. Bucket keys are longer, so it cannot collide with them.
+    /// The key of the note that the lease loop leaves for later daemons. Bucket keys are longer, so it cannot
+    /// collide with them.
     pub fn note(&self) -> Key {
         Key::from(format!("{}note", self.prefix))
     }
 
-    /// A call of `set_value.lua`.
+    /// Encodes a call of `set_value.lua`, which stores `content` under `key` for other daemons.
     pub fn write_value(&self, time_range: TimeRange, key: Key, content: Bytes, ttl: Micros) -> ScriptCall {
         let mut call = self.call_on_keys(time_range, vec![key], content.into());
         call.args.push((ttl.0 / 1_000).max(1).to_string().into());
         call
     }
 
-    /// A call of `publish.lua`. Only the shard that `is_link` stores the edition and the bulletin.
+    /// Encodes a call of `publish.lua`. Every shard stores the gate, but only the one with `is_link` stores
+    /// the edition and the bulletin.
     pub fn publish(
         &self,
         (prefix, is_link): (&KeyPrefix, bool),
@@ -70,7 +78,7 @@ impl SessionKeys {
     }
 }
 
-/// The answer of `follow.lua`.
+/// The decoded meta key of a shard, as `follow.lua` returns it.
 #[derive(Clone, Debug)]
 pub(in crate::redis) struct MetaKey {
     pub time: Micros,
@@ -87,6 +95,7 @@ pub(in crate::redis) struct MetaKey {
 }
 
 impl MetaKey {
+    /// Whether the member is resending lost calls to this server.
     pub fn is_in_recovery(&self) -> bool {
         self.run_id.starts_with(b"?")
     }
@@ -117,7 +126,7 @@ pub(in crate::redis) fn decode_meta(answer: Bytes) -> Result<MetaKey, CallError>
         run_id,
         replication,
         checkpoint,
-        // A gate of zeros only holds the place in front of the liveness.
+        // A gate of zeros means no gate. It only keeps the offset of the field that follows it.
         gate: gate(&mut reader)?.filter(|gate| gate.until != Micros::ZERO),
     })
 }

@@ -1,4 +1,7 @@
-//! Decodes the answer of `take.lua`.
+//! Decodes the answer of `take.lua`, the script that decides a batch of requests.
+//!
+//! A *counted limit* is a sliding-window counter or log, or a concurrency limit (*permits*). A *receipt* is
+//! the store's record of a request's idempotency id.
 
 use super::encoding::{AnswerReader, malformed};
 use crate::redis::error::CallError;
@@ -9,7 +12,7 @@ use quorate_quota::bucket::SlotOutcome;
 use quorate_quota::counted::CountOutcome;
 use serde::{Deserialize, Serialize};
 
-/// A request's verdicts. After `ALL_FIT`, no flags follow for the request's charges.
+/// Values of a request's verdict byte. After `ALL_FIT`, no flags follow for the request's charges.
 const DENIED: u8 = 0;
 const ALL_FIT: u8 = 2;
 
@@ -19,7 +22,7 @@ pub(in crate::redis) struct BatchLayout {
     pub(super) requests: Vec<RequestLayout>,
     /// For each charge on a bucket, the bucket's index in the call.
     pub(super) charged: Vec<u16>,
-    /// The number of buckets, with the leases of permits.
+    /// The number of buckets in the call, including those that hold the leases of concurrency limits.
     pub(super) buckets: usize,
 }
 
@@ -30,8 +33,8 @@ impl BatchLayout {
     }
 }
 
-/// The kinds of one request's charges. The script answers those on buckets first, so decoding needs this to
-/// restore the request's order.
+/// The kinds of one request's charges. The script answers the charges on token buckets first, so decoding
+/// needs this to restore the request's order.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct RequestLayout {
     /// The number of charges on buckets.
@@ -70,12 +73,12 @@ pub(in crate::redis) fn lacks_setrange(answer: &[u8]) -> bool {
     matches!(answer, [b'K', _, _, 1 | 5, ..])
 }
 
-/// Whether the script has found that no receipt has a key of its own. Only older releases wrote such keys.
+/// Whether the script has found no receipts in the format of older releases, which had one key each.
 pub(in crate::redis) fn lacks_own_keys(answer: &[u8]) -> bool {
     matches!(answer, [b'K', _, _, 4..=6, ..])
 }
 
-/// Whether Redis has stored the call's number. Otherwise the call has changed nothing.
+/// Whether Redis has stored the call's sequence number. If not, the call has changed nothing.
 pub(in crate::redis) fn is_numbered(answer: &[u8]) -> bool {
     matches!(answer, [b'K', _, _, 0 | 1 | 4 | 5, ..])
 }
@@ -148,7 +151,8 @@ impl TakenReader<'_> {
             reset: Micros(numbers.number()?),
             ..CountOutcome::default()
         };
-        // Only permits have a lifetime, and they have no refunds.
+        // One number holds either the lifetime of permits or, negated, the part of a refund that was not
+        // applied.
         let last = numbers.number()?;
         Ok(CountOutcome {
             lifetime: Micros(last.max(0)),

@@ -1,4 +1,7 @@
 //! The keys, calls and answers of `usage.lua` and `report.lua`.
+//!
+//! A *usage count* is the total that one bucket has been charged in one window, for billing. Its *label* is
+//! the encoded description of what it counts. A count is *unreported* until the Raft log has its total.
 
 use super::calls::SessionKeys;
 use super::encoding::{AnswerReader, malformed, put};
@@ -15,7 +18,7 @@ use fred::types::Key;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
-/// The steps of `report.lua`.
+/// The operation codes of `report.lua`.
 const LIST: u8 = 0;
 const READ: u8 = 1;
 const CONFIRM: u8 = 2;
@@ -24,15 +27,15 @@ const LIST_UNCOPIED: u8 = 4;
 const COPIED: u8 = 5;
 const DROP: u8 = 6;
 const ERASE: u8 = 7;
-/// How many keys one step of a search looks at.
+/// How many keys one step of the scan for usage counts looks at.
 const FIND_KEYS: i64 = 500;
-/// The length of a count in the argument of `usage.lua`, without its label.
+/// The encoded length of one usage count in the argument of `usage.lua`, without its label.
 const COUNT_BYTES: usize = 34;
 
-/// Where Redis keeps its answer to one call.
+/// Where Redis keeps a copy of its answer to one call, so that the daemon can fetch it if the answer is lost.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::redis) struct AnswerCopy {
-    /// Identifies the key that holds the copy. Each writer has its own key.
+    /// Identifies the key that holds the copy. Each of a daemon's concurrent calls has its own key.
     place: u64,
     /// The call's sequence number, which tells its answer from an earlier one under the same key.
     pub(super) call: [u8; 8],
@@ -60,13 +63,13 @@ impl SessionKeys {
         self.all_suffixed(ids, "u")
     }
 
-    /// The key of the shard's unreported counts.
+    /// The key of the sorted set that lists the shard's unreported counts.
     pub fn unreported(&self) -> Key {
         Key::from(format!("{}unreported", self.prefix))
     }
 
     /// The keys of the two sets that list unreported counts by bucket: those that have changed, and those
-    /// that the member has copied. [`Self::usage`] gives the counts' own keys.
+    /// that the daemon has copied to its disk. [`Self::usage`] gives the counts' own keys.
     pub fn unreported_sets(&self) -> [Key; 2] {
         [self.unreported(), Key::from(format!("{}copied", self.prefix))]
     }
@@ -109,8 +112,8 @@ impl SessionKeys {
         self.report(time_range, rest, &buckets, ended)
     }
 
-    /// A call of `report.lua` that names the counts of the `counted` buckets, and the `ended` buckets
-    /// themselves.
+    /// Encodes a call of `report.lua`. Its keys are the usage counts of the `counted` buckets, and the
+    /// `ended` buckets, which it may delete.
     fn report(
         &self,
         time_range: TimeRange,
@@ -154,13 +157,13 @@ impl BatchUsage {
         self.details.reserve(counts);
     }
 
-    /// The index of the charge's count, which it adds if need be.
+    /// The index in the batch of the charge's usage count. Adds the count if it is new.
     pub fn index_of(&mut self, charge: &UsageCharge) -> u16 {
         let next = u16::try_from(self.len()).unwrap_or(u16::MAX);
         let index = *self.indexes.entry(charge.bucket).or_insert(next);
         if let Some((ttl, label)) = self.details.get_mut(usize::from(index)) {
             *ttl = charge.ttl.max(*ttl);
-            // A label without values must not displace one that has them.
+            // Keep the longer label: one that lacks its attribute values must not displace one that has them.
             if label.len() < charge.label.len() {
                 label.clone_from(&charge.label);
             }
@@ -191,7 +194,8 @@ impl BatchUsage {
     }
 }
 
-/// Encodes a charge's rule for `usage.lua`, and the least total that follows the cost of a limited refund.
+/// Encodes a usage charge's flags (its *rule*) for `usage.lua`. For a limited refund, also returns the total
+/// below which it may not take the count.
 pub(super) fn usage_rule(charge: &UsageCharge) -> (i64, Option<i64>) {
     let (refund, least) = match charge.refund {
         UsageRefund::DownTo(least) if charge.cost < 0 => (4, Some(least)),
@@ -201,7 +205,8 @@ pub(super) fn usage_rule(charge: &UsageCharge) -> (i64, Option<i64>) {
     (i64::from(charge.is_unconditional) + 2 * i64::from(charge.label.is_empty()) + refund, least)
 }
 
-/// Returns the next cursor, `dropped_until` and the buckets, or `None` if the search is refused.
+/// Decodes one step of the scan for usage counts: the next cursor, the latest end of a window whose counts
+/// were dropped, and the buckets found. `None` if Redis refuses `SCAN`.
 pub(in crate::redis) fn decode_found(
     answer: Bytes,
 ) -> Result<Option<(u64, Micros, Vec<BucketId>)>, CallError> {
@@ -214,7 +219,8 @@ pub(in crate::redis) fn decode_found(
     Ok(Some((cursor.parse().map_err(|_| malformed())?, Micros(dropped_until), buckets.collect())))
 }
 
-/// Returns the backlog and the buckets.
+/// Decodes a list of unreported counts: how long the oldest count that is not listed has waited, and the
+/// listed buckets.
 pub(in crate::redis) fn decode_list(answer: Bytes) -> Result<(Micros, Vec<BucketId>), CallError> {
     let mut reader = AnswerReader::open(answer)?;
     let backlog = Micros(reader.number()?);

@@ -1,15 +1,18 @@
 //! Makes a request that spans shards of a Redis Cluster idempotent, although no script can change several
 //! shards atomically.
 //!
+//! A *receipt* is the store's record of a request's idempotency id. A *part* is the request's charges on one
+//! shard.
+//!
 //! The receipt lives on the shard of its id or its customer. The request reads it first and writes it last.
 //! In between, each shard's charges leave a receipt of their own there. So a retry of a request that broke
 //! off, or a concurrent duplicate, takes only what is still missing.
 //!
 //! A rollback removes its shard's receipt. If a duplicate has relied on that receipt, the charges stay.
 //!
-//! Only the request's receipt is held to its shard's share of the room. The parts' receipts may exceed that
-//! share, since those of a busy tenant all fall on one shard. They are retired as soon as the request is
-//! complete.
+//! Only the request's receipt is held to its shard's share of the capacity for receipts. The parts' receipts
+//! may exceed that share, since those of a busy tenant all fall on one shard. They are *retired* (made to
+//! expire soon) as soon as the request is complete.
 
 use super::CrossShardTake;
 use crate::redis::split::is_refund_or_release;
@@ -24,6 +27,7 @@ use quorate_quota::customers::CustomerId;
 use tokio::time::Instant;
 
 impl CrossShardTake {
+    /// Charges a request with an idempotency id across shards, so that a retry takes only what is missing.
     pub(super) async fn take_once(
         &self,
         take: Take,
@@ -81,7 +85,7 @@ impl CrossShardTake {
         }
     }
 
-    /// Retires the parts' receipts in the background. A receipt that is not retired keeps its room for a
+    /// Makes the parts' receipts expire soon, in the background. Otherwise each would use up capacity for a
     /// whole lifetime.
     fn retire(&self, parts: PartReceipts, edition: u64) {
         let (store, until) = (self.clone(), Instant::now() + QUEUE_WAIT_MAX);
@@ -95,16 +99,18 @@ impl CrossShardTake {
     }
 }
 
-/// The receipts of a request's parts. The default is for a request without a receipt.
+/// The receipts that one request leaves on the shards that it charges. The default is for a request without
+/// an idempotency id.
 #[derive(Default)]
 pub(super) struct PartReceipts {
-    /// The whole request's receipt step, with the limits that apply to its parts.
+    /// The operation on the whole request's receipt, with the capacity limits that apply to its parts'
+    /// receipts.
     step: Option<ReceiptStep>,
     /// The request's customer, if the customer's buckets are on the shard of the request's receipt.
     customer: Option<CustomerId>,
-    /// The next charges are deferred refunds.
+    /// The next parts are the request's refunds, which run after all other charges.
     is_refunding: bool,
-    /// The receipt steps that were sent, each with its shard.
+    /// The operations on the parts' receipts that were sent, each with its shard.
     sent: Vec<(usize, ReceiptStep)>,
     /// A part was charged without a receipt, so a concurrent duplicate may have repeated it.
     lacks_room: bool,
@@ -120,6 +126,7 @@ impl PartReceipts {
         Take { receipt: Some(Box::new(step)), ..part }
     }
 
+    /// Notes from a `part`'s answer whether its shard had no room for its receipt.
     pub(super) fn note(&mut self, part: &Taken) {
         self.lacks_room |= part.receipt == Some(ReceiptOutcome::NoRoom);
     }
@@ -128,8 +135,8 @@ impl PartReceipts {
         self.is_refunding = true;
     }
 
-    /// Derives the id of a part's receipt. It does not depend on which of the customer's buckets the part
-    /// has, because a backlog repeats a request with only its quotas.
+    /// Derives the id of a part's receipt. The id does not depend on which of the customer's buckets the part
+    /// has, because a request that was admitted during an outage is repeated later with only its quotas.
     fn id_of(&self, part: &Take, step: &ReceiptStep) -> ReceiptId {
         let mut hasher = blake3::Hasher::new();
         let is_hashed = |bucket: &BucketId| self.customer != Some(CustomerId::in_bucket(*bucket));
@@ -146,7 +153,7 @@ impl PartReceipts {
         if part.usage.iter().any(|usage| !is_hashed(&usage.bucket)) {
             hasher.update(b"usage of the customer");
         }
-        // Each attempt gives its open estimate another id.
+        // Leave out unsettled estimates, since each attempt gives its estimate another id.
         for usage in part.usage.iter().filter(|usage| is_hashed(&usage.bucket) && !usage.is_of_estimate()) {
             hasher.update(b"usage").update(&usage.bucket.0);
         }
@@ -156,7 +163,8 @@ impl PartReceipts {
     }
 }
 
-/// Makes the `rollback` of a `part` revoke that part's receipt, and apply only if the revocation does.
+/// Makes the `rollback` of a `part` also remove that part's receipt. If a retry has relied on the receipt,
+/// the rollback then does nothing.
 pub(super) fn revoking(rollback: Take, part: &Take, taken: &Taken) -> Take {
     let step = part.receipt.as_deref().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied));
     Take {
