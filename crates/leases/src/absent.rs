@@ -1,8 +1,9 @@
-//! Keeps the [level of absent buckets](AbsentLevel) for each token bucket policy, and saves it in a note in
-//! the store, for later daemons.
+//! Tracks how full an *absent* token bucket is: one that has no key in the region's store (Redis or memory).
+//! It is normally full, but may hold less after a policy change or a data loss: see [`AbsentLevel`].
 //!
-//! The pool has an estimate too, but it must presume the worst of every change. A daemon uses the pool's
-//! estimate only if it has neither seen the change nor found a note of it.
+//! The levels are saved in the *note*, a value in the store that the next daemon reads when it starts. The
+//! pool also estimates them, but must presume the worst of every policy change. A daemon uses the pool's
+//! estimate only if it has neither seen the change nor found it in the note.
 
 use quorate_limiter::histories::Histories;
 use quorate_limiter::overrides::upgraded_at;
@@ -14,29 +15,33 @@ use quorate_store::RegionStore;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Decisions under older policies reach the store within this time. It exceeds the queueing time, a usual
-/// store timeout and the commands' slack together.
+/// Checks that began under the previous policies reach the store within this time. It exceeds the sum of
+/// their queueing time, a usual store timeout and the slack that store commands are given.
 pub(super) const IN_FLIGHT_MAX: Micros = Micros::seconds(3);
 
+/// For each token bucket policy, how many tokens a bucket has if the store has no key for it.
 #[derive(Debug, Default)]
 pub(super) struct AbsentLevels {
-    /// By policy id. Empty while the daemon does not know the store.
+    /// The level of each policy's absent buckets, by policy id. Empty while the daemon does not know under
+    /// which policies the store has been used.
     by_policy: BTreeMap<u32, AbsentLevel>,
-    /// The note in the store, or `None` until it is read.
+    /// The note that the store holds now, or `None` until it has been read.
     stored_note: Option<LevelsAfterChange>,
-    /// The note that the store should hold. `None` until the daemon has caught up with the policies and read
-    /// the stored note, which it must not erase before.
+    /// The note to write to the store. `None` until the daemon has caught up with the policies and has read
+    /// the stored note, so that an unread note is never overwritten.
     next_note: Option<LevelsAfterChange>,
     /// See [`upgraded_at`].
     upgraded_at: Micros,
 }
 
-/// The levels after each change that the pool still remembers, on the store's clock.
+/// The note that is saved in the store: the level of absent buckets after each policy change that the pool
+/// still remembers. Times are on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 struct LevelsAfterChange {
+    /// The level of absent buckets (`None` means full), and the policy change that caused it.
     levels: Vec<(Option<InitialLevel>, ShareChange)>,
-    /// For each of `levels`: the region's part of the rate, and the level that holds if that part falls.
-    /// Notes of 0.2.0 lack this, and their levels hold for any part.
+    /// For each of `levels`: the region's fraction of the policy's rate, and the level to use instead if that
+    /// fraction falls. Notes of 0.2.0 lack this, and their levels hold for any fraction.
     if_part_falls: Vec<(Fraction, Option<InitialLevel>)>,
     /// See `AbsentLevels::upgraded_at`. Notes of 0.2.0 lack this.
     upgraded_at: Option<Micros>,
@@ -44,17 +49,19 @@ struct LevelsAfterChange {
     version: u64,
     /// The rate and capacity of each token bucket's reserve under that version, by policy.
     reserves: BTreeMap<u32, (Rate, Tokens)>,
-    /// The histories of reserves that lead to `version`. Notes of 0.6.0 lack this.
+    /// The former versions of each token bucket policy, up to `version`. Notes of 0.6.0 lack this.
     histories: Histories,
 }
 
-/// Identifies a change of the region's share. A later daemon trusts the note if all fields still match.
+/// Identifies one change of a policy's reserve in this region, by the new rate and capacity. A later daemon
+/// trusts a noted level only if all these fields still match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ShareChange {
     policy: u32,
     rate: Rate,
     cap: Tokens,
-    /// The pool's [estimate](Pool::initial_level). Its time identifies the change.
+    /// The pool's [estimate](Pool::initial_level) of the level after the change. Its time identifies the
+    /// change.
     in_pool: InitialLevel,
 }
 
@@ -65,7 +72,8 @@ impl AbsentLevels {
         level
     }
 
-    /// Updates the levels, and the next note, for region `me`'s shares of the pool's policies at `raft_time`.
+    /// Recomputes the levels, and the note to write, from the reserves that region `me` has under the pool's
+    /// policies at `raft_time`.
     pub(super) fn update(&mut self, pool: &Pool, me: RegionId, raft_time: Micros, store: &impl RegionStore) {
         let before = std::mem::take(&mut self.by_policy);
         let version =
@@ -76,7 +84,8 @@ impl AbsentLevels {
             ..LevelsAfterChange::default()
         };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
-        // A restart may have lost changes, under which used buckets have expired early.
+        // The note may name a later policy version than the pool, if a restart has lost changes. Under those
+        // changes, the keys of used buckets may have expired early.
         let later = self.stored_note.as_ref().filter(|_| version > pool.version());
         for view in pool.policies().filter(|view| view.policy.is_token_bucket()) {
             let (policy, part) = (view.id, part_of_rate(pool, view, me));
@@ -113,7 +122,8 @@ impl AbsentLevels {
         self.next_note = Some(note);
     }
 
-    /// The noted histories, if they lead to this policy `version`.
+    /// The former versions of each token bucket policy, from the stored note. `None` unless the note was
+    /// written under this policy `version`.
     pub(super) fn histories(&self, version: u64) -> Option<&Histories> {
         self.stored_note
             .as_ref()
@@ -121,8 +131,9 @@ impl AbsentLevels {
             .map(|stored_note| &stored_note.histories)
     }
 
-    /// Adds the `histories` that lead to this `version` to the next note. A daemon whose log is behind keeps
-    /// the noted ones.
+    /// Puts the former versions of the token bucket policies, up to this policy `version`, into the note to
+    /// write. If the stored note is of a later version, this daemon's log is behind, and the stored
+    /// `histories` stay.
     pub(super) fn note_histories(&mut self, version: u64, histories: Histories) {
         let later = self.stored_note.as_ref().filter(|stored_note| stored_note.version > version);
         if let Some(note) = &mut self.next_note {
@@ -130,7 +141,8 @@ impl AbsentLevels {
         }
     }
 
-    /// Whether an operator has made absent buckets full, and [`Self::update`] has yet to follow.
+    /// Whether an operator has declared a policy's absent buckets full again, and [`Self::update`] has not
+    /// applied that yet.
     pub(super) fn lacks_give_back(&self, pool: &Pool, me: RegionId) -> bool {
         let mut short = self.by_policy.iter().filter(|(_, absent)| absent.levels() != [None; 2]);
         short.any(|(policy, _)| is_given_back(pool, *policy, me))
@@ -149,17 +161,18 @@ impl AbsentLevels {
         self.stored_note.is_some()
     }
 
-    /// Call this when another daemon may have written the note.
+    /// Drops the cached note, so that it is read again. Call this when another daemon may have written it.
     pub(super) fn forget_note(&mut self) {
         (self.stored_note, self.next_note) = (None, None);
     }
 
-    /// Call this when the store has lost its data.
+    /// Treats the stored note as read and empty. Call this when the store has lost its data.
     pub(super) fn clear_note(&mut self) {
         (self.stored_note, self.upgraded_at) = (Some(LevelsAfterChange::default()), Micros::ZERO);
     }
 
-    /// Reads the note of an earlier daemon, which the limiter waits for. Returns whether this call read it.
+    /// Reads the note that an earlier daemon left in the store. The limiter waits until that is done. Returns
+    /// whether this call read it.
     pub(super) async fn read_note(&mut self, store: &impl RegionStore) -> bool {
         if self.is_note_read() {
             return false;
@@ -175,13 +188,13 @@ impl AbsentLevels {
         self.is_note_read()
     }
 
-    /// Whether the note names another policy version.
+    /// Whether the note to write was made under a policy version other than `version`.
     pub(super) fn is_note_outdated_by(&self, version: u64) -> bool {
         self.next_note.as_ref().is_some_and(|note| note.version != version)
     }
 
-    /// Sets the next note's policy `version`, which a restore may lower. Call this once the region has
-    /// joined, and so knows the newest version.
+    /// Sets the policy `version` in the note to write. It may be lower than before, after a restore from a
+    /// backup. Call this once the region has joined, and so knows the newest version.
     pub(super) fn confirm_version(&mut self, version: u64) {
         self.next_note.iter_mut().for_each(|note| note.version = version);
     }
@@ -211,7 +224,8 @@ impl LevelsAfterChange {
         Some(Self { levels, if_part_falls, upgraded_at, version, reserves, histories })
     }
 
-    /// Whether the policy's reserve has this `shape` in the note, and no later change than the `known` one.
+    /// Whether the note gives the policy's reserve this rate and capacity (`shape`), and lists no change of
+    /// it other than the `known` one.
     fn is_unchanged(&self, policy: u32, shape: ReserveShape, known: Option<ShareChange>) -> bool {
         let mut changes =
             self.levels.iter().map(|(_, change)| change).filter(|change| change.policy == policy);
@@ -219,6 +233,7 @@ impl LevelsAfterChange {
             && changes.all(|change| Some(*change) == known)
     }
 
+    /// The level that the note has for the change `key`.
     fn find(&self, key: ShareChange) -> Option<AbsentLevel> {
         let at = self.levels.iter().position(|(_, stored_note)| *stored_note == key)?;
         let (level, _) = self.levels[at];
@@ -227,14 +242,15 @@ impl LevelsAfterChange {
     }
 }
 
-/// Whether an operator or a move in a sole region has filled the policy's absent buckets, and no change has
-/// lowered them since.
+/// Whether the policy's absent buckets have been made full, and no change has lowered them since. An operator
+/// can do that, and so does a move of tokens in a cluster where only one region serves.
 fn is_given_back(pool: &Pool, policy: u32, me: RegionId) -> bool {
     (pool.limits().given_back_at(policy).is_some() || pool.cluster().has_one_holder())
         && pool.initial_level(policy, me).is_none()
 }
 
-/// The region's part of a token bucket's rate. It comes from the weights, because rates are rounded.
+/// The fraction of a token bucket's rate that is region `me`'s reserve. It is computed from the regions'
+/// weights, because the divided rates are rounded.
 fn part_of_rate(pool: &Pool, view: PolicyView<'_>, me: RegionId) -> Fraction {
     let share = view.division.and_then(|division| division.shares.get(usize::from(me.0)));
     let Some(own) = pool.member(me).filter(|_| share.is_some_and(|share| share.rate.is_positive())) else {

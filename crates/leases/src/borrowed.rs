@@ -1,5 +1,10 @@
-//! The buckets that the lease loop tracks, with two queues: when to consider each, and which leases to
-//! install.
+//! The buckets for which this region manages a lease. Two queues hold their work: when to *consider* each
+//! bucket (decide whether to send a lease request), and which granted leases to *install* (write to the
+//! store).
+//!
+//! The lease loop takes due buckets in batches, called *rounds*. The limiter *flags* a bucket that runs low,
+//! which makes it due. A *standing allotment* is the part of a quota that a region gets in each short window
+//! without asking.
 
 use super::borrower::{Borrower, LeasePlan, LeaseUpdate, MaintenanceRequest, is_overstocked};
 use super::spec::BucketSpec;
@@ -34,42 +39,51 @@ pub struct Borrowed {
     /// The buckets are boxed, because a map has up to twice as many slots as entries, and half as many again
     /// while it grows.
     buckets: HashMap<BucketId, Box<BorrowedBucket>>,
+    /// The buckets to consider, ordered by due time.
     wakes: BTreeSet<(Micros, BucketId)>,
+    /// The buckets with a lease to write to the store, ordered by due time.
     installs: BTreeSet<(Micros, BucketId)>,
-    /// No round begins before this time.
+    /// The next batch of due buckets is not taken before this time.
     next_round: Micros,
 }
 
-/// One tracked bucket.
+/// What the lease loop keeps for one bucket: its demand, its lease planning and its place in the queues.
 #[derive(Debug)]
 pub struct BorrowedBucket {
     /// The bucket's demand, which is shared with the limiter.
     pub demand: Arc<BucketDemand>,
     pub borrower: Borrower,
-    /// When to read whether permits have expired: see [`super::expiries`].
+    /// When next to ask the store whether permits (concurrency slots) have expired: see [`super::expiries`].
     pub read_permits_at: Micros,
-    /// The bucket has taken room for a ledger beyond the cap: see [`super::memory`].
+    /// The bucket has been allowed a ledger in the pool although the cap on ledgers is reached: see
+    /// [`super::memory`].
     pub has_room: bool,
     /// The trace span of the lease request in flight.
     cause: Option<Box<SpanLink>>,
+    /// When the lease loop began to track the bucket.
     tracked_at: Micros,
-    /// The bucket's standing allotment has been queued for the store.
+    /// The quota tokens that the region gets without asking (its standing allotment) have been queued for
+    /// writing to the store.
     has_standing: bool,
-    /// Marked for eviction: see [`super::memory`].
+    /// The bucket is to be dropped to save memory: see [`super::memory`].
     evicting: bool,
-    /// When the bucket is next considered.
+    /// When the lease loop next decides whether the bucket needs a lease request.
     wake: Option<Micros>,
-    /// The queued install and its due time. Boxed, because few buckets have one.
+    /// The lease that waits to be written to the store, and when that is due. Boxed, because few buckets have
+    /// one.
     install: Option<Box<(Micros, LeaseUpdate)>>,
 }
 
 /// The next step in evicting a bucket.
 pub enum Eviction {
+    /// Return the bucket's timed lease to the pool first.
     Return,
+    /// Stop tracking the bucket.
     Forget,
 }
 
 impl BorrowedBucket {
+    /// Whether a granted lease waits to be written to the store.
     pub fn is_installing(&self) -> bool {
         self.install.is_some()
     }
@@ -79,21 +93,21 @@ impl BorrowedBucket {
         std::mem::replace(&mut self.cause, cause.map(Box::new))
     }
 
-    /// When the bucket last had a request, or else was first tracked, as when another region needs its
-    /// tokens.
+    /// When the bucket last had a request, or when tracking began if that is later. A bucket is also tracked
+    /// without any request, when another region needs its tokens.
     fn last_used(&self) -> Micros {
         self.borrower.last_demand().max(self.tracked_at)
     }
 
-    /// Whether the bucket is unused and owes no request. A lease of permits stays, because holders renew
-    /// them.
+    /// Whether the bucket is unused, and has no lease request left to send. A bucket with a lease of permits
+    /// (concurrency slots) is never evicted, because the permits' holders renew them.
     fn may_evict(&self, now: Micros) -> bool {
         let holds_permits = self.demand.is_permits() && self.borrower.has_timed_lease(now);
         self.last_used() + IN_USE_FOR < now && !self.borrower.owes_request() && !holds_permits
     }
 
-    /// What to do next to evict the bucket. `None` if it is not marked, is in use again, or awaits the pool
-    /// or the store.
+    /// What to do next to evict the bucket. `None` if it is not marked for eviction, is in use again, or
+    /// waits for an answer from the pool or a write to the store.
     pub fn next_eviction_step(&mut self, sample: &DemandSample, now: Micros) -> Option<Eviction> {
         self.evicting = self.evicting && *sample == DemandSample::default() && self.may_evict(now);
         if !self.evicting || self.is_installing() || self.borrower.awaits_answer(now) {
@@ -102,7 +116,8 @@ impl BorrowedBucket {
         Some(if self.borrower.has_timed_lease(now) { Eviction::Return } else { Eviction::Forget })
     }
 
-    /// The region's standing allotment, if this is a window in which it has sent no lease request.
+    /// The quota tokens that the region has in this window without asking. Zero unless the bucket is a
+    /// quota's window for which the region has sent no lease request.
     pub fn standing(&self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> StandingAllotment {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
         window
@@ -110,15 +125,16 @@ impl BorrowedBucket {
             .unwrap_or_default()
     }
 
-    /// The update that puts the standing allotment into the store, once. Replicas cannot do that by
-    /// themselves.
+    /// The update that writes the region's standing allotment to the store. Only the first call that finds
+    /// one returns it. Replicas cannot write it by themselves.
     pub fn take_standing(&mut self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> Option<LeaseUpdate> {
         let tokens = Some(self.standing(pool, spec, me).usable).filter(|tokens| tokens.is_positive())?;
         let is_new = !std::mem::replace(&mut self.has_standing, true);
         is_new.then(|| LeaseUpdate { lease: Lease::standing(tokens), waited: None })
     }
 
-    /// The operation that must precede a lease request for a short window.
+    /// The log operation that opens a quota's short window in the pool. It must precede a lease request for
+    /// that window.
     pub fn open_window(&self, plan: &LeasePlan, region: RegionId, saves_memory: bool) -> Option<Op> {
         let (name, window) = self.demand.name().zip(self.demand.window)?;
         let is_awaited = plan.shortfall.is_positive();
@@ -129,7 +145,8 @@ impl BorrowedBucket {
     /// Records the level that a store call has returned. `before` is the level that was known before the
     /// call.
     ///
-    /// Answers to callers race with that call. If one has come meanwhile, either level may be the newer.
+    /// The limiter also records levels, from the checks that race with that call. If it has done so
+    /// meanwhile, either level may be the newer, so the level is marked as doubtful.
     pub fn note_level(&mut self, (level, at): (Tokens, Micros), before: (Tokens, Micros)) {
         let known = self.demand.level();
         self.demand.set_level(level, at);
@@ -147,6 +164,7 @@ impl BorrowedBucket {
         }
     }
 
+    /// Whether the bucket belongs to a quota's window that has ended.
     pub fn is_window_over(&self, time: &ClusterTime) -> bool {
         self.demand.window.is_some_and(|window| time.has_left(window))
     }
@@ -192,8 +210,8 @@ impl Borrowed {
         self.wake(bucket, now);
     }
 
-    /// Tracks a bucket of the pool that no caller has flagged, and returns it. `None` if the demand table is
-    /// full.
+    /// Tracks a bucket that the pool knows but no local caller has used, and returns it. `None` if the
+    /// limiter's demand table is full.
     pub fn track_unflagged(
         &mut self,
         core: &Core,
@@ -237,8 +255,9 @@ impl Borrowed {
                     .and_then(|_| pool.rate(policy, bucket, raft_time, me, RegionDemand::default()));
                 view.is_some_and(|view| view.is_claimed() || view.is_booked_elsewhere)
             };
-            // The pool has paid a debt of the region's, or has begun a turn that an earlier daemon booked.
-            // Only a new request gets that into the store, or back into the pool.
+            // The pool has added to the region's lease unasked (a push). It has paid a debt of the region's,
+            // or has begun a turn at the bucket that an earlier daemon booked. Only a new lease request gets
+            // the addition into the store, or back into the pool.
             let is_pushed = pool
                 .record(bucket, me)
                 .is_some_and(|own| own.push > 0 && (own.is_allotment() || own.turn_end().is_some()));
@@ -294,8 +313,8 @@ impl Borrowed {
         }
     }
 
-    /// Makes the buckets due that may have something to report. A region that is cut off reports nothing, so
-    /// call this when it reaches the log again.
+    /// Makes every bucket due whose spending or refunds the pool may not have heard of. A region that is cut
+    /// off reports nothing, so call this when it reaches the log again.
     pub fn wake_unreported(&mut self, now: Micros) {
         let unreported = self.iter().filter(|tracked| tracked.borrower.may_have_unreported());
         for bucket in Vec::from_iter(unreported.map(|tracked| tracked.demand.bucket)) {
@@ -316,13 +335,14 @@ impl Borrowed {
         self.wakes.insert((at, bucket));
     }
 
-    /// When the next round or install is due.
+    /// When the next bucket must be considered, or the next lease written to the store.
     pub fn next_work(&self) -> Option<Micros> {
         let round = self.wakes.first().map(|(at, _)| self.next_round.max(*at));
         round.into_iter().chain(self.installs.first().map(|(at, _)| *at)).min()
     }
 
-    /// Tracks the buckets that the limiter has flagged, and takes those due in this round, earliest first.
+    /// Tracks the buckets that the limiter has flagged as running low, and takes the next batch of due
+    /// buckets, earliest first.
     pub fn take_due(&mut self, table: &DemandTable, now: Micros) -> Vec<BucketId> {
         // In an overloaded loop, flagged buckets go first.
         let is_behind = self.is_behind(now);
@@ -366,7 +386,7 @@ impl Borrowed {
         self.installs.insert((at, bucket));
     }
 
-    /// Takes up to `max` due installs.
+    /// Takes up to `max` leases that are due to be written to the store.
     pub fn take_installs(&mut self, now: Micros, max: usize) -> Vec<(BucketId, LeaseUpdate)> {
         let mut batch = Vec::new();
         while batch.len() < max
@@ -381,17 +401,19 @@ impl Borrowed {
         batch
     }
 
-    /// Forgets all leases, because the region's epoch has changed.
+    /// Forgets all leases and queued installs. Call this when the region has joined the pool anew, under
+    /// another epoch.
     pub fn restart(&mut self, now: Micros) {
         self.installs.clear();
         self.buckets.values_mut().for_each(|tracked| tracked.install = None);
         self.forget_leases(now);
     }
 
-    /// Forgets all leases, because the region's liveness had a gap, and makes every bucket due.
+    /// Forgets all leases, and makes every bucket due. Call this when the region's liveness deadline, which
+    /// ends all its leases, has passed before it was renewed.
     ///
-    /// Unlike [`Self::restart`] it leaves the queued installs. One may have been granted after the gap, and
-    /// dropping it would lose its tokens. One from before the gap is harmless: the store finds it expired.
+    /// Unlike [`Self::restart`] it leaves the queued installs. One may have been granted after the deadline,
+    /// and dropping it would lose its tokens. An older one is harmless: the store finds it expired.
     pub fn forget_leases(&mut self, now: Micros) {
         self.wakes.clear();
         for (bucket, tracked) in &mut self.buckets {

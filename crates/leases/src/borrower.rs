@@ -11,9 +11,9 @@
 //! If step 2 fails, drop the plan and consider again. After step 2 the store must not install a lease with an
 //! older `seq`: [`Borrower::next_seq`] is the fence.
 //!
-//! Steps 3 and 4 are in `exchange`, on which the bound depends. The plans come from one planner for each kind
-//! of limit: `rate`, `quota`, `prepaid`, `slots` and `permits`. A bad plan costs waits or throughput, never
-//! the bound.
+//! Steps 3 and 4 are in `exchange`. The *bound*, that all regions together admit no more than the limit,
+//! depends on that module. The plans come from one planner for each kind of limit: `rate`, `quota`,
+//! `prepaid`, `slots` and `permits`. A bad plan costs waits or throughput, but never breaks the bound.
 
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
@@ -59,12 +59,14 @@ const FORGET_AFTER: Micros = Micros::seconds(60);
 const TRANSIENT_REQUESTS_MAX: u8 = 8;
 /// How often a bucket is considered while requests wait for it.
 const WAITING_POLL_GAP: Micros = Micros::millis(20);
-/// How often a bucket is considered just after a lease request has left, while more waiting requests may
-/// still call for a larger one. It is short, because a full pool loses its refill until that arrives.
+/// How often a bucket is considered just after a lease request was sent, while more callers may queue up and
+/// justify a larger request. It is short, because a full pool loses its refill until the larger request
+/// arrives.
 const CROWD_POLL_GAP: Micros = Micros::millis(10);
 /// Callers keep waiting for a postponed lease request only if it leaves within this time.
 const POSTPONED_WAIT_MAX: Micros = Micros::millis(500);
-/// Requests that come after this much silence are a new spike, not the same flood.
+/// Requests that come after this much silence count as a new spike of demand, not as more of the previous
+/// one.
 const NEW_SPIKE_AFTER: Micros = Micros::millis(500);
 
 /// Manages one region's lease of one bucket. Times are on the daemon's monotonic clock.
@@ -76,12 +78,14 @@ pub struct Borrower {
     denials: Option<Box<Denials>>,
     /// The demand by class and tenant. Set only if the bucket has `yield` or `fair_by`.
     classes: Option<Box<DemandByClass>>,
+    /// Refunded tokens that the pool has yet to confirm.
     refunds: Refunds,
+    /// A lease request that must be sent whatever the demand.
     maintenance: Option<MaintenanceRequest>,
-    /// See [`Self::doubt_level`].
+    /// The known level may lack a charge or a refund: see [`Self::doubt_level`].
     doubts_level: bool,
-    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket with an adopted lease starts at
-    /// that maximum.
+    /// About how many requests the bucket has had, up to `u8::MAX`. A bucket that takes over an earlier lease
+    /// starts at that maximum.
     request_count: u8,
     /// The lease is due to be returned, perhaps only after [`FORGET_AFTER`], so the bucket is tracked for
     /// longer.
@@ -106,8 +110,8 @@ impl Borrower {
         }
     }
 
-    /// Drops the lease and any request in flight, and keeps the demand. Call this in a new epoch or
-    /// incarnation.
+    /// Drops the lease and any lease request in flight, and keeps the demand. Call this when all the region's
+    /// leases have ended: it has joined anew (a new epoch), or its liveness has lapsed (a new incarnation).
     pub fn restart(&mut self, now: Micros) {
         if self.exchange.may_be_granted(now) {
             // The pool would count a lease that the store never gets.
@@ -117,8 +121,9 @@ impl Borrower {
         self.exchange.restart(now);
     }
 
-    /// Adopts the lease that an earlier borrower has left in `record`, unless this borrower has sent a
-    /// request. The pool counts at `most` this much of it. A timed lease ends at about `until`.
+    /// Takes over the lease that the pool's `record` still shows from an earlier borrower, such as one before
+    /// a restart. Does nothing once this borrower has sent a request. `most` is the largest rate and burst
+    /// that the pool counts for the lease. A timed lease ends at about `until`.
     pub fn adopt(&mut self, record: &LeaseRecord, most: RateAndBurst, until: Micros) {
         if !self.exchange.has_asked() {
             self.request_count = u8::MAX;
@@ -159,7 +164,8 @@ impl Borrower {
     }
 
     /// Records the demand by class and tenant, for a bucket with `yield` or `fair_by`. Call this after
-    /// [`Self::observe`]. `all` has the tokens offered in that call, and the tokens that wait.
+    /// [`Self::observe`]. `all` has the tokens offered in that call, and the total cost of the waiting
+    /// requests.
     pub fn observe_shares(
         &mut self,
         now: Micros,
@@ -260,6 +266,7 @@ impl Borrower {
         self.pace(state, &advice)
     }
 
+    /// The denied request that its caller is expected to send again.
     fn retry(&self, now: Micros) -> Option<ExpectedRetry> {
         self.denials.as_ref()?.retry(now)
     }
@@ -295,7 +302,8 @@ impl Borrower {
         let gap = if self.exchange.was_just_sent(state) { CROWD_POLL_GAP } else { WAITING_POLL_GAP };
         let poll = must_look.then_some(state.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
-        // No event tells that a refund was lost on its way, or what waiting requests have spent.
+        // No event signals that a refund was lost on its way, or what waiting requests have spent, so set a
+        // timer.
         let is_open = !self.refunds.is_empty() || state.waiting().is_positive();
         let later = is_open.then_some(state.now + planner_input::REPORT_WITHIN);
         let retry = self
@@ -349,8 +357,9 @@ impl Borrower {
         self.exchange.next_seq()
     }
 
-    /// Describes the next lease request for the limiter. It follows `last`, and gives back the `returned`
-    /// tokens.
+    /// Describes the next lease request for the limiter, which must allow for the tokens that are on their
+    /// way back to the pool. `last` describes the previous request, and `returned` is what the next one gives
+    /// back.
     #[must_use]
     pub fn next_request(&self, returned: Tokens, last: LastRequest) -> LastRequest {
         let is_replaced = self.unanswered() == Some(last.seq);
@@ -368,7 +377,7 @@ impl Borrower {
     /// Unconfirmed earlier requests that carry tokens are repeated ahead of it.
     pub fn request(&mut self, plan: &LeasePlan, store: &PreparedBucket, context: &RequestContext) -> Vec<Op> {
         (self.maintenance, self.doubts_level) = (None, false);
-        // Each request for a token bucket tells of the demand, by which the pool divides the rate.
+        // Every lease request for a token bucket reports the demand, by which the pool divides the rate.
         let asks = plan.asks_more || matches!(plan.ceiling, LeaseCeiling::Rate(_));
         self.denials.iter_mut().for_each(|denials| denials.has_asked |= asks);
         let mix = self.shared_demand(context.now).map(|(_, mix)| mix.weighted(plan.weight));
@@ -410,14 +419,14 @@ impl Borrower {
         self.exchange.is_answered(seq)
     }
 
-    /// Marks the request in flight as never sent or refused, so that another may follow soon.
+    /// Marks the lease request in flight as refused or never sent, so that another may follow soon.
     pub fn void_request(&mut self) {
         self.exchange.void();
         self.unanswered().into_iter().for_each(|seq| self.refunds.void(seq));
     }
 
-    /// Reads the region's record from the local pool, and returns the lease to install if it is new.
-    /// Idempotent.
+    /// Reads the pool's `record` of this region's lease, and returns the lease to write to the store if it is
+    /// new. Idempotent.
     pub fn on_record(
         &mut self,
         record: &LeaseRecord,
@@ -451,6 +460,7 @@ impl Borrower {
         self.exchange.is_after_request(self.demand.last())
     }
 
+    /// The time of the last caller's request or lease request, whichever is later.
     fn last_use(&self) -> Micros {
         self.demand.last().max(self.exchange.requested_at())
     }
@@ -477,19 +487,20 @@ impl Borrower {
         self.exchange.awaits_answer(now)
     }
 
-    /// The undiscounted rate and the burst of the lease. For an allotment: its tokens beyond the reserve.
+    /// The leased rate, before the discount for clock drift, and the leased burst. For a quota, the burst is
+    /// the tokens that the region holds beyond its reserve.
     #[must_use]
     pub fn lease(&self, now: Micros) -> (Rate, Tokens) {
         self.exchange.held(now)
     }
 
-    /// Whether the lease ends unless the region renews it by itself.
+    /// Whether the region holds a lease with an end time of its own, which only a new lease request extends.
     #[must_use]
     pub fn has_timed_lease(&self, now: Micros) -> bool {
         self.exchange.timed_until(now).is_some()
     }
 
-    /// A plan that returns everything beyond the `reserve`.
+    /// A plan that returns the whole lease to the pool, so that the region keeps only its `reserve`.
     #[must_use]
     pub fn plan_return(&self, kind: LeaseKind, reserve: Tokens) -> LeasePlan {
         LeasePlan::holding(LeaseCeiling::reserve(kind, reserve), self.demand.largest())

@@ -1,4 +1,6 @@
-//! Reports the region's wall clock to the cluster, and passes cluster time to the limiter.
+//! Reports the region's wall clock to the cluster, and passes *cluster time* to the limiter. Cluster time is
+//! the wall time that the pool derives from all regions' reports, and quota windows follow it. An operator
+//! can *set it back* after a clock was wrong.
 
 use quorate_clock as clock;
 use quorate_limiter::cluster_time::Anchor;
@@ -10,13 +12,14 @@ use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 use std::collections::VecDeque;
 
-/// The pool's estimate of the region's wall clock may be off by this plus a round trip.
+/// The region reports its wall clock again if the pool's estimate of it is wrong by more than this plus a
+/// round trip.
 const TOLERANCE: Micros = Micros::millis(250);
-/// The least time between corrections under one leader.
+/// The least time between two clock reports while the Raft leader stays the same.
 const CORRECTION_GAP: Micros = Micros::seconds(5);
 /// The report is repeated after this much Raft time, so that the leader's clock drift does not accumulate.
 const REFRESH_AFTER: Micros = Micros::seconds(600);
-/// The most reports that may still be in flight.
+/// How many of its latest clock reports the daemon remembers, since any of them may still be in flight.
 const READINGS_MAX: usize = 8;
 
 /// The wall clock readings that this daemon has proposed.
@@ -27,13 +30,14 @@ pub(super) struct ClockReports {
     /// The Raft term at the last report. `set_backs` is how often cluster time had been set back by then.
     term: u64,
     set_backs: u64,
-    /// The local pool has applied one of the readings, so it is current and has no past windows open.
+    /// The local pool has applied one of this daemon's readings. So the pool is up to date, and its time is
+    /// not in a past quota window.
     confirmed: bool,
 }
 
 impl ClockReports {
     /// Updates the limiter's cluster time, and returns a clock report if one is due. Only quotas with windows
-    /// need either, but a limit override may bring one at any time.
+    /// need either, but a limit override may create such a quota at any time.
     pub(super) fn sync(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -49,14 +53,16 @@ impl ClockReports {
         let (set_backs, level) = (pool.set_backs().count(), pool.cluster().feature_level());
         drop(pool);
         self.confirmed |= sample.is_some_and(|sample| self.readings.contains(&sample.wall_clock));
-        // The pool ignores the clock of a region that leaves, which may still have a backlog to charge.
+        // The pool ignores the clock reports of a region that is leaving, but that region may still need the
+        // time to charge its backlog.
         if (self.confirmed || core.active().is_closed)
             && let Some((wall, unpaused)) = cluster_time.zip(unpaused)
         {
             core.time().set_anchor_after(set_backs, Anchor { wall, unpaused, mono: now });
         }
         let steady = core.time().steady_clock();
-        // A local pool that is still being replayed may lack a set-back that this member knows of.
+        // While the log is still being replayed, the local pool may lack a set-back of cluster time that this
+        // daemon already knows of.
         if self.confirmed || set_backs > steady.state().set_backs() {
             steady.note_set_backs(set_backs);
         }

@@ -1,4 +1,4 @@
-//! Notices when the log stops answering the region, or answers too late.
+//! Notices when the Raft log stops answering the region's proposals, or answers too late.
 //!
 //! | the log is | when | the region |
 //! | --- | --- | --- |
@@ -14,14 +14,14 @@ use quorate_region::pace::LastOccurrence;
 /// A region counts as cut off only after the log has been silent for at least this long. That is shorter than
 /// a policy's default `wait`.
 const SILENCE_MIN: Micros = Micros::millis(750);
-/// A region counts as cut off only after a silence of this percentage of a round trip.
+/// A region counts as cut off only after the log has been silent for this percentage of the last round trip.
 const SILENCE_PERCENT: i64 = 300;
 /// The most that one slow answer adds to the estimated round trip.
 const ROUND_TRIP_STEP: Micros = Micros::millis(100);
 /// A proposal is late after this percentage of `rtt_max`, which leaves room for the two round trips of a
 /// healthy one. Measured times are not used, since they would make slowness the norm.
 const LATE_PERCENT: i64 = 300;
-/// The longest time after which a proposal counts as late. Soon after, it times out.
+/// The upper bound on the time after which a proposal counts as late. The proposal times out soon after.
 const LATE_MAX: Micros = Micros::millis(2_500);
 /// Once the region has been cut off for this long, the log counts only as silent, and no longer as slow.
 const SLOW_SILENCE_MAX: Micros = Micros::seconds(2);
@@ -29,6 +29,7 @@ const SLOW_SILENCE_MAX: Micros = Micros::seconds(2);
 /// Tracks how promptly the log answers the region's proposals. Times are on the daemon's clock.
 #[derive(Debug)]
 pub(super) struct LogContact {
+    /// The configured longest round trip between regions.
     rtt_max: Micros,
     /// When the first proposal since the last answer was sent.
     unanswered_since: Option<Micros>,
@@ -40,10 +41,10 @@ pub(super) struct LogContact {
     in_flight: Vec<Micros>,
     /// When a proposal was last found to be late.
     late: LastOccurrence,
-    /// A lease request is lost, and [`Self::finds_late`] has yet to say so.
+    /// A lease request has ended without an answer, and [`Self::finds_late`] has not reported that yet.
     has_lost_request: bool,
     term: Option<u64>,
-    /// After an orderly change of leader, waits for answers count only from this time.
+    /// After an orderly change of leader, the wait for an answer counts only from this time.
     grace_until: Option<Micros>,
     /// A proposal was answered since `grace_until` was last set, so the next change of leader may set it
     /// again.
@@ -80,16 +81,17 @@ impl LogContact {
         self.may_grant_grace = true;
     }
 
-    /// Records that the proposal `sent` at this time has ended without an answer. If it `had_requests` for
-    /// leases, their callers stop waiting now.
+    /// Records that the proposal `sent` at this time has ended without an answer. If it carried lease
+    /// requests (`had_requests`), their callers stop waiting now.
     pub(super) fn failed(&mut self, sent: Micros, had_requests: bool) {
         self.has_lost_request |=
             had_requests && self.in_flight.contains(&sent) && self.counted_from(sent) == sent;
         self.in_flight.retain(|other| *other != sent);
     }
 
-    /// Follows Raft's `term`. A term that begins before the region `is_cut_off` is an orderly change of
-    /// leader, since an election follows only a longer silence.
+    /// Notes Raft's current `term`. If a new term begins before the region `is_cut_off`, the leader has
+    /// changed in an orderly way, since an election follows only a longer silence. The new leader then gets a
+    /// grace period.
     pub(super) fn follow_term(&mut self, term: u64, is_cut_off: bool, now: Micros) {
         if self.term.replace(term).is_none_or(|before| before == term) {
             return;
@@ -118,7 +120,8 @@ impl LogContact {
         is_late
     }
 
-    /// Whether a proposal has been late so recently that the region still decides alone.
+    /// Whether a proposal has been late so recently that the region still decides `on_partition: local`
+    /// policies without the pool.
     pub(super) fn is_slow(&self, now: Micros) -> bool {
         self.late.is_within(REJOIN_WITHIN, now)
     }
@@ -133,8 +136,9 @@ impl LogContact {
         self.cut_off_at().into_iter().chain(self.late_at()).filter(|at| *at > now).min()
     }
 
-    /// Whether to propose an entry, even an empty one. Only an answer ends a silence, and a region that
-    /// decides alone may have no lease request that would show whether the log is still slow.
+    /// Whether to propose an entry, even an empty one, to test the log. Only an answer ends a silence. And a
+    /// region that decides without the pool may send no lease request that would show whether the log is
+    /// still slow.
     pub(super) fn needs_probe(&self, now: Micros) -> bool {
         let is_due = |within: Micros| !self.sent.is_within(within.percent(50), now);
         self.unanswered_since.is_some() && is_due(self.silence_limit())
@@ -145,7 +149,8 @@ impl LogContact {
         Some(self.counted_from(*self.in_flight.first()?) + self.late_after())
     }
 
-    /// The time from which the wait for a proposal `sent` then counts.
+    /// When the wait for a proposal begins to count: when it was `sent`, or at the end of a new leader's
+    /// grace period.
     fn counted_from(&self, sent: Micros) -> Micros {
         self.grace_until.map_or(sent, |until| until.max(sent))
     }

@@ -1,4 +1,4 @@
-//! Tells the limiter of other regions' debts.
+//! Tells the limiter of other regions' debts: tokens that they have charged beyond what their buckets held.
 
 use quorate_clock as clock;
 use quorate_pool::Pool;
@@ -10,11 +10,12 @@ use quorate_region::pace::ROUND_MAX;
 use quorate_store::RegionStore;
 use std::collections::{BTreeSet, HashMap};
 
-/// Schedules when to read debts again. The limiter extrapolates a debt that refill pays, but a debt of slots
-/// falls in steps and must be read at each.
+/// Copies other regions' debts from the pool to the limiter. The limiter extrapolates a token bucket's debt,
+/// which refill pays steadily. A sliding limit's debt falls in steps, so it is copied again at each step.
 #[derive(Debug, Default)]
 pub(super) struct DebtPublisher {
-    /// When each debt of slots next falls, on the daemon's clock. `step_of` has the same entries by bucket.
+    /// When each sliding limit's debt next falls, on the daemon's clock. `step_of` has the same entries by
+    /// bucket.
     steps: BTreeSet<(Micros, BucketId)>,
     step_of: HashMap<BucketId, Micros>,
 }
@@ -24,7 +25,8 @@ impl DebtPublisher {
     pub(super) fn follow(&mut self, region: &Region<impl Log, impl RegionStore>, changes: &PoolChanges) {
         let pool = region.pool();
         let mut publish = |bucket| self.publish(region, &pool, bucket);
-        // An acknowledgement gives the pool what a region's reserve has shrunk by, which may cover a debt.
+        // When a region acknowledges a policy change, the pool gets what its reserve has shrunk by, which may
+        // cover a debt.
         if changes.everything || changes.policies || changes.acknowledged {
             region.core().pool().debts().buckets().into_iter().for_each(&mut publish);
         }
@@ -35,7 +37,7 @@ impl DebtPublisher {
         }
     }
 
-    /// Publishes again the debts of slots that have fallen since their last reading.
+    /// Publishes again those debts of sliding limits that have fallen since they were last read.
     pub(super) fn renew(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) {
         let due = self.steps.iter().take_while(|(at, _)| *at <= now).take(ROUND_MAX);
         for bucket in Vec::from_iter(due.map(|(_, bucket)| *bucket)) {

@@ -1,4 +1,5 @@
-//! The demand step: lets the borrowers of due buckets plan lease requests.
+//! The first step of a lease: passes each due bucket's recent demand to its *borrower*, the state machine
+//! that decides whether to send a lease request.
 
 use super::borrowed::{Borrowed, BorrowedBucket, Eviction};
 use super::borrower::{BorrowerInput, Decision, LeaseKind, LeasePlan};
@@ -18,7 +19,8 @@ use quorate_region::pace::{PROPOSE_WITHIN, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 use std::sync::Arc;
 
-/// How soon a bucket is considered again while the pool does not answer the region yet.
+/// How soon a bucket with waiting requests is considered again, while the region's join or liveness renewal
+/// is in flight.
 const RETRY_JOINING: Micros = Micros::millis(50);
 
 /// Plans the lease requests of a batch of buckets, from one view of the pool and the clocks.
@@ -29,16 +31,19 @@ pub(super) struct BatchPlanner<'a> {
     resets: &'a Resets,
     memory: &'a LedgerMemory,
     specs: BucketSpecs<'a>,
-    /// The region's id. It is known even before the join, which a member that restarts in a partition cannot
-    /// make.
+    /// The region's id. It is known even before the region has joined, which it cannot do if it restarts
+    /// during a partition.
     me: Option<RegionId>,
+    /// The region's id and epoch, once it has joined.
     joined: Option<(RegionId, u64)>,
-    /// See [`Region::has_dataset_started`].
+    /// The region may already spend its reserves from the store's current data: see
+    /// [`Region::has_dataset_started`].
     has_started: bool,
     now: Micros,
     store_now: Micros,
     raft_time: Micros,
     rtt: Micros,
+    /// The store may have dropped leases that were requested before this Raft time.
     doubted_before: Micros,
 }
 
@@ -160,8 +165,8 @@ impl<'a> BatchPlanner<'a> {
         }
     }
 
-    /// Tells the borrower of a bucket with `yield` or `fair_by` whose demand it has, and the limiter which
-    /// tenants call in other regions too.
+    /// For a bucket with `yield` or `fair_by`: tells its borrower the demand by class and tenant, and tells
+    /// the limiter which tenants also call other regions.
     fn observe_shares(&self, tracked: &mut BorrowedBucket, sample: &DemandSample) {
         let (&Self { core, pool, now, .. }, id, bucket) =
             (self, tracked.demand.policy, tracked.demand.bucket);
@@ -184,8 +189,8 @@ impl<'a> BatchPlanner<'a> {
     }
 
     /// Clears a bucket's `blocked` mark once the region reaches the log again, and returns whether the mark
-    /// stays. A failed lease request sets the mark. An answer clears it too, but the bucket may have nothing
-    /// more to ask.
+    /// stays. A failed lease request sets the mark. An answered one clears it too, but the bucket may never
+    /// send another.
     fn is_still_blocked(&self, tracked: &BorrowedBucket) -> bool {
         if !tracked.demand.is_blocked() {
             return false;
@@ -197,7 +202,8 @@ impl<'a> BatchPlanner<'a> {
         stays
     }
 
-    /// Postpones a bucket while the region's join or renewal is in flight. Its requests keep waiting.
+    /// Postpones a bucket while the region's join or liveness renewal is in flight. Its requests keep
+    /// waiting.
     fn await_pool(&self, tracked: &BorrowedBucket, sample: &DemandSample) -> DemandStep {
         if self.core.link().is_pool_stale() {
             return self.end_waits(tracked, false);
@@ -223,7 +229,7 @@ impl<'a> BatchPlanner<'a> {
         let (&Self { pool, now, raft_time, .. }, bucket) = (self, tracked.demand.bucket);
         let pending_fill = self.resets.pending_fill(pool, &bucket, me, epoch);
         let queued = sample.queued + sample.denied;
-        // A request that waits for another bucket is queued here too, although it did fit.
+        // A request that waits for another bucket is queued here too, although this bucket had enough for it.
         let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
         let state = BorrowerInput {
             pool,
@@ -255,7 +261,8 @@ impl<'a> BatchPlanner<'a> {
         }
         let again_at =
             if self.is_still_blocked(tracked) { again_at.min(now + RETRY_INTERVAL) } else { again_at };
-        // A region that is cut off has yet to tell what its callers have used or refunded.
+        // A region that is cut off keeps the bucket, since it has yet to report what its callers have used or
+        // refunded.
         let may_forget = plan.is_none() && tracked.borrower.is_idle(now) && !state.is_cut_off;
         if self.resets.holds_lease(pool, &bucket, me, epoch) {
             let plan = plan.map(|plan| LeasePlan { ceiling: plan.ceiling.everything(), ..plan });

@@ -1,4 +1,5 @@
-//! Returns the leases of tracked buckets at shutdown, so that other regions need not wait for them to end.
+//! Returns the leases of recently used buckets to the pool at shutdown (the *drain*), so that other regions
+//! need not wait for them to end.
 //!
 //! The pool presumes the tokens of an ended lease spent, and a slow limit takes long to refill them. The
 //! leases of idle buckets are small or refill fast, and stay for a daemon that returns in time.
@@ -28,9 +29,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The default time limit of a drain.
+/// The default limit on the time spent returning leases at shutdown.
 pub(super) const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(10);
-/// A drain ends after this long without progress.
+/// A stopping daemon gives up returning leases after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most buckets in one proposal.
 const BUCKETS_PER_PROPOSAL: usize = 4_096;
@@ -57,6 +58,7 @@ pub(super) struct Drain<'a, L, S> {
     until: Instant,
     /// When the drain last made progress.
     progress: Instant,
+    /// The proposals in flight. Each yields the number of leases that it has returned.
     sent: JoinSet<usize>,
     returned: usize,
 }
@@ -122,8 +124,8 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
         plans.into_iter().map(|(_, bucket, plan)| (bucket, plan)).collect()
     }
 
-    /// Prepares the buckets and adds their lease requests to the round. Returns `false` if the drain must
-    /// end.
+    /// Makes the store stop using the buckets' leases, and adds the requests that return them to `round`.
+    /// Returns `false` if the drain must end.
     async fn prepare(&mut self, chunk: &[(BucketId, LeasePlan)], round: &mut ProposalBatch) -> bool {
         for batch in chunk.chunks(STORE_BATCH_MAX) {
             loop {
@@ -132,7 +134,7 @@ impl<'a, L: Log, S: RegionStore> Drain<'a, L, S> {
                     .await
                 {
                     Ok(Ok(())) => break,
-                    // A store that is away fails at once, so the timeout alone would never end this.
+                    // An unreachable store fails at once, so the timeout alone would never end this loop.
                     Ok(Err(StoreError::Unavailable | StoreError::Unknown)) if Instant::now() < deadline => {
                         sleep(RETRY_AFTER).await;
                     }

@@ -1,5 +1,5 @@
-//! Reads how many leased permits are still in use once callers have stopped. Permits expire without an event,
-//! and other regions count on those that a region reports as spare.
+//! Asks the store how many leased permits (concurrency slots) are still in use, once callers have stopped.
+//! Permits expire without any event, and other regions count on those that this region reports as unused.
 
 use super::borrowed::Borrowed;
 use super::spec::BucketSpecs;
@@ -13,10 +13,11 @@ use quorate_region::pace::{RETRY_INTERVAL, ROUND_MAX};
 use quorate_store::{Charge, ChargeOutcome, CountCharge, RegionStore, StoreError, Take, Taken};
 use tokio::task::JoinSet;
 
-/// The least time from a request, or from a reading, to the next reading.
+/// The least time from a caller's request, or from the last count of permits in use, to the next count.
 pub(super) const READ_AFTER: Micros = Micros::seconds(2);
 
-/// The readings in flight. They run in the background, so that no other bucket waits for them.
+/// The store calls in flight that count a bucket's permits in use. They run in the background, so that no
+/// other bucket waits for them.
 #[derive(Default)]
 pub(super) struct ExpiryReadings(JoinSet<ExpiryReading>);
 
@@ -74,7 +75,8 @@ impl ExpiryReadings {
 }
 
 impl ExpiryReading {
-    /// Passes the level on, unless a caller or a lease request has brought one that may be newer.
+    /// Records the number of free permits as the bucket's level, unless a caller or a lease request has
+    /// meanwhile recorded a level that may be newer.
     pub(super) fn note(self, borrowed: &mut Borrowed) {
         let now = clock::now();
         borrowed.wake(self.bucket, now);
@@ -88,6 +90,7 @@ impl ExpiryReading {
     }
 }
 
+/// The store call that counts a bucket's permits without taking any.
 fn permit_count_call(bucket: BucketId, allowance: Allowance) -> Take {
     let (kind, action, cost) = (CountKind::Permits, CountAction::Count, Tokens::ZERO);
     let charge = CountCharge { bucket, kind, allowance, cost, action, enforce: false, debt_max: None };

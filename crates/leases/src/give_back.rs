@@ -1,12 +1,13 @@
-//! Gives back what quotas withhold, where that needs no operator.
+//! Gives *withheld* tokens back to tenants, where that needs no operator. After a data loss or a policy
+//! change, a quota counts tokens as spent if it cannot know whether they were.
 //!
 //! | a policy | gets back |
 //! | --- | --- |
 //! | with `on_store_failure: allow_and_count` | what data loss has taken. It admits everything while its store is away, so it prefers a token that passes twice to one that a tenant lacks. |
 //! | with `usage` | what that proves to be unspent, after data loss or a change |
 //!
-//! A restore is an operator's act, and what it withholds stays their choice.
-//! The pool refuses a proposal that finds nothing to give back, so it is safe to repeat.
+//! Tokens withheld after a restore from a backup are left to the operator who restored it. The pool refuses a
+//! proposal that finds nothing to give back, so it is safe to repeat.
 
 use super::losses::Withheld;
 use quorate_pool::{ChangeNote, GiveBack, GiveBackScope, Op, Pool, WithheldBy, Withholding};
@@ -17,9 +18,10 @@ use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 use std::collections::BTreeSet;
 
-/// The least time between two proposals.
+/// The least time between two proposals to give tokens back.
 const RETRY_AFTER: Micros = Micros::seconds(2);
-/// How long a follower leaves the proposal to the leader, which may be waiting for its own store.
+/// How long a Raft follower waits for the leader to propose giving tokens back, before it does so itself. The
+/// leader may be waiting for its own store.
 const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
 
 /// Proposes to give withheld tokens back to the policies that need no operator for that.
@@ -82,7 +84,7 @@ fn proposal(region: &Region<impl Log, impl RegionStore>, withheld: &Withheld) ->
     )
 }
 
-/// What policies with `allow_and_count` withhold, as far as it may go back now.
+/// The withheld tokens of policies with `allow_and_count` that may be given back now.
 fn due<'a>(pool: &Pool, withheld: &'a Withheld) -> Vec<&'a Withholding> {
     let is_settled = pool.unsettled_restore().is_none();
     let serving = pool.policies().filter(|view| {

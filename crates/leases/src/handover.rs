@@ -1,7 +1,9 @@
-//! Passes the region's leases from one daemon to the next, so that replicas keep spending them in between.
+//! Passes the region's leases from a stopping daemon to its successor, so that the region's replicas (daemons
+//! that serve from the same Redis) keep spending them in between.
 //!
-//! The leases stay in the store. A daemon that stops renews its liveness and its timed leases. A daemon that
-//! starts finds the timed ones in the pool's records, and renews them under its own epoch.
+//! The leases stay in the store. Most last until the region's common *liveness* deadline, and *timed* ones
+//! have an end of their own. A daemon that stops renews both. A daemon that starts finds the timed ones in
+//! the pool's records, and renews them under its own epoch.
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
@@ -18,12 +20,13 @@ use std::time::Duration;
 
 /// Within this time after its join, a daemon has heard from all live replicas.
 const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(2);
-/// A bucket is in use for this long after a request.
+/// At shutdown, a bucket counts as in use if it has had a request within this time.
 const IN_USE_FOR: Micros = Micros::seconds(10);
 /// How long a stopping daemon waits for the next renewal to complete before it gives up.
 const STALL_TIMEOUT: Micros = Micros::seconds(2);
 
-/// The epoch in which the loop last resumed the leases of earlier ones.
+/// Takes over the leases of earlier daemons, once in each epoch. It holds the epoch in which that was last
+/// done.
 #[derive(Debug, Default)]
 pub(super) struct Resumption(Option<u64>);
 
@@ -53,9 +56,12 @@ impl Resumption {
     }
 }
 
-/// The last renewals of a daemon that stops. The lease loop keeps running until they are installed.
+/// The lease renewals that a stopping daemon makes for its replicas. The lease loop keeps running until they
+/// are written to the store.
 pub(super) struct LastRenewals {
+    /// The buckets whose leases stay in the store, and are not returned.
     kept: BTreeSet<BucketId>,
+    /// The buckets whose renewal has not reached the store yet.
     pending: Vec<BucketId>,
     renews_liveness: bool,
     progress_at: Micros,
@@ -79,7 +85,7 @@ impl LastRenewals {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
             let is_in_use = now < tracked.borrower.last_demand() + IN_USE_FOR;
             let is_timed = tracked.borrower.has_timed_lease(now);
-            // An allotment does not expire, but it runs out.
+            // A quota's allotment does not expire, but its tokens run out.
             let is_allotted =
                 tracked.demand.window.is_some() && !tracked.is_window_over(region.core().time());
             if is_in_use && (is_timed || is_allotted) {

@@ -20,6 +20,7 @@ use quorate_telemetry::trace_span;
 use std::collections::BTreeSet;
 use tracing::Span;
 
+/// Reads the pool's answers to lease requests, and queues the granted leases for the store.
 #[derive(Debug)]
 pub(super) struct Installer {
     rtt: Micros,
@@ -32,7 +33,7 @@ impl Default for Installer {
 }
 
 impl Installer {
-    /// A moving average of the time from a lease request to its record.
+    /// A moving average of the time from sending a lease request to reading its answer.
     pub(super) fn rtt(&self) -> Micros {
         self.rtt
     }
@@ -94,7 +95,7 @@ pub(super) async fn write_queued(region: &Region<impl Log, impl RegionStore>, bo
             batch.into_iter().partition(|(bucket, _)| region.store().is_away(bucket));
         away.into_iter()
             .for_each(|(bucket, update)| borrowed.queue_install(bucket, update, now + RETRY_INTERVAL));
-        // A bucket ends with its policy or window.
+        // Skip a bucket whose policy or window has ended.
         let call = |(bucket, update): (BucketId, LeaseUpdate)| {
             let demand = &borrowed.get(&bucket)?.demand;
             Some((specs.of(demand)?.install(bucket, update.lease), (bucket, update), demand.level()))

@@ -8,22 +8,24 @@ use quorate_region::Region;
 use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL};
 use quorate_store::RegionStore;
 
+/// When the leader last proposed each of its cluster-wide operations.
 #[derive(Debug, Default)]
 pub(super) struct LeaderDuties {
     ticked: LastOccurrence,
     raised_level: LastOccurrence,
-    /// The earliest scheduled change that was due at the last `Op::MakeDueChanges`, sent at `made_changes`.
+    /// The earliest scheduled customer change that was due when `Op::MakeDueChanges` was last proposed.
+    /// `made_changes` is when that was.
     due: Option<(Micros, CustomerId)>,
     made_changes: LastOccurrence,
 }
 
 impl LeaderDuties {
-    /// Whether to propose an entry, even an empty one: see
+    /// Whether to propose an entry, even an empty one, so that the pool's clock advances: see
     /// [`Pool::needs_ticks`](quorate_pool::Pool::needs_ticks).
     pub(super) fn needs_tick(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> bool {
-        // An election loses the Raft time since the last entry. Regions notice that only from a new stamp.
-        // Until they report their clocks again, the pool may refuse requests for the current window, and
-        // scheduled changes are late.
+        // After an election, the pool's clock (Raft time) resumes from the last entry, so it falls behind the
+        // wall clock. Regions notice that only when they apply a new entry. Until they report their clocks
+        // again, the pool may refuse requests for the current window, and scheduled changes are late.
         let needs_time = || region.core().active().has_windows || region.pool().scheduled().count() > 0;
         let has_lost_time = || region.raft().is_clock_new() && needs_time();
         !self.ticked.is_within(RETRY_INTERVAL, now)
@@ -32,8 +34,8 @@ impl LeaderDuties {
             && self.ticked.retry(now)
     }
 
-    /// Has the pool make the scheduled changes of customers that are due. One operation makes only some, so
-    /// the next follows as soon as it has taken effect.
+    /// The operation that applies the customer changes whose scheduled date has come. One operation applies
+    /// only some of them, so the next follows as soon as it has taken effect.
     pub(super) fn make_due_changes(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -51,8 +53,8 @@ impl LeaderDuties {
         Some(Op::MakeDueChanges)
     }
 
-    /// Finishes the upgrade of a log that is too old for leases, once every member supports this release's
-    /// level and the loans in the log have ended.
+    /// Raises the cluster's feature level, if its log is from a release without leases. It waits until every
+    /// member supports this release's level, and the log's loans (the forerunner of leases) have ended.
     pub(super) fn raise_level(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

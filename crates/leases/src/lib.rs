@@ -1,7 +1,9 @@
 //! The lease loop: turns a region's demand into leases from the pool.
 //!
-//! One task per region runs [`LeaseLoop`] (`run.rs`). It wakes when the limiter flags a bucket, the local
-//! pool applies an entry, the store's session changes, or a timer fires. A lease takes three steps:
+//! The *store* is the region's Redis or memory, and the *local pool* is its copy of the state that Raft
+//! replicates. One task per region runs [`LeaseLoop`] (`run.rs`). It wakes when the limiter flags a bucket as
+//! low, the local pool applies an entry, the store's session changes, or a timer fires. A lease takes three
+//! steps:
 //!
 //! | step | file | job |
 //! | --- | --- | --- |

@@ -1,7 +1,9 @@
-//! Renews the region's liveness, which keeps all its leases of token buckets.
+//! Renews the region's *liveness*: one common deadline, until which all its leases of token buckets last. An
+//! *incarnation* is one stretch of liveness without a gap.
 //!
-//! A renewal begins with a write to the store. A region that could return no lease, because its store is full
-//! or dead, therefore stops renewing, and its leases end. A shard that is away holds up only its own buckets.
+//! A renewal begins with a write to the store. If the store is full or dead, the region could return no
+//! lease. It therefore stops renewing, and its leases end. An unreachable shard holds up only its own
+//! buckets.
 
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Op, RenewLiveness};
@@ -13,18 +15,19 @@ use quorate_region::Region;
 use quorate_region::pace::RETRY_INTERVAL;
 use quorate_store::RegionStore;
 
-/// The renewals of one daemon. Times are on its monotonic clock.
+/// One daemon's renewals of the deadline of its region's leases. Times are on its monotonic clock.
 #[derive(Debug)]
 pub(super) struct LivenessRenewals {
-    /// How long one renewal keeps the region live.
+    /// How far one renewal extends the deadline of the region's leases.
     length: Micros,
     /// The store's time before the oldest renewal that the pool has not applied.
     unanswered: Option<Micros>,
     proposed_at: Option<Micros>,
-    /// The liveness that this session has last written to the store.
+    /// The deadline and incarnation that this session last wrote to the store.
     stored: Option<Liveness>,
     /// After a failed write to the store, the time of the next attempt.
     write_at: Micros,
+    /// The Raft time of the last gap in the liveness. The store may have dropped leases requested before it.
     doubted_before: Micros,
     /// When the last renewal that has committed was sent.
     renewed_at: Option<Micros>,
@@ -51,12 +54,14 @@ impl LivenessRenewals {
         self.proposed_at.is_some() && self.unanswered.is_none()
     }
 
-    /// See [`BorrowerInput::doubted_before`](super::borrower::BorrowerInput::doubted_before).
+    /// The Raft time before which requested leases may be gone from the store: see
+    /// [`BorrowerInput::doubted_before`](super::borrower::BorrowerInput::doubted_before).
     pub(super) fn doubted_before(&self) -> Micros {
         self.doubted_before
     }
 
-    /// The last time at which the region's epoch was certainly still current.
+    /// The last time at which the region's epoch was certainly still current, so that no other daemon had
+    /// joined in its place.
     pub(super) fn renewed_at(&self) -> Option<Micros> {
         self.renewed_at
     }

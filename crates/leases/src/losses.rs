@@ -1,4 +1,5 @@
-//! Tells the limiter what lost data has taken from the limits, so that its denials can say so.
+//! Tells the limiter how much of each limit is *withheld*: counted as spent, because a data loss or a change
+//! has made its real use unknown. Denials can then give that as their cause.
 
 use quorate_limiter::Core;
 use quorate_limiter::faults::Losses;
@@ -12,17 +13,17 @@ use quorate_region::pace::RETRY_INTERVAL;
 use quorate_store::RegionStore;
 use std::collections::BTreeMap;
 
-/// The most policies in the list, which replicas read every second.
+/// The most policies with withheld tokens that the limiter is told of. Replicas read that list every second.
 const POLICIES_MAX: usize = 4_096;
 
-/// The time between two readings of what is withheld. It grows beyond 2,000 policies, since each reads them
-/// all.
+/// The time between two readings of the withheld tokens. It grows beyond 2,000 policies, since each reading
+/// goes through all of them.
 pub(super) fn interval(core: &Core) -> Micros {
     let (policies, _) = core.active().policies().size_hint();
     RETRY_INTERVAL.mul_div(i64::try_from(policies).unwrap_or(0), 2_000).max(RETRY_INTERVAL)
 }
 
-/// What the limits withhold at one moment.
+/// The tokens that all limits count as spent at one moment, because their real use is unknown.
 pub(super) struct Withheld {
     /// The cluster time.
     pub(super) at: Micros,
@@ -35,14 +36,14 @@ pub(super) fn read_withheld(region: &Region<impl Log, impl RegionStore>) -> Opti
     Some(Withheld { at, parts: region.pool().withheld(at) })
 }
 
-/// By policy id: the last cluster time at which the lease loop saw its shares move. The pool does not record
-/// when a change has settled.
+/// By policy id: the last cluster time at which the lease loop saw the regions' shares of its limit change.
+/// The pool does not record when such a change has finished.
 #[derive(Debug, Default)]
 pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
 
 impl MoveTimes {
-    /// For each policy whose customers' shares have moved: its id, the tokens withheld, and the whole limit.
-    /// See [`Pool::customer_tokens_lost_to_moves`].
+    /// For each policy whose customers' limits have been divided anew among the regions: its id, the tokens
+    /// withheld for that, and the whole limit. See [`Pool::customer_tokens_lost_to_moves`].
     fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
         self.0.retain(|id, _| pool.division(*id).is_some());
         self.0.extend(pool.customer_policies_with_moving_shares().map(|id| (id, now)));
@@ -66,20 +67,21 @@ pub(super) fn publish(
     };
     let listed = withheld.into_iter().flat_map(|withheld| &withheld.parts).filter(affects_region);
     let moved = withheld.map(|withheld| moves.lacking(&pool, withheld.at)).unwrap_or_default();
-    // The limiter takes a token bucket's part of its burst, which is without the overshoot.
+    // The limiter applies a token bucket's fraction to its burst, which excludes the overshoot.
     let burst = |id| pool.division(id).filter(|of| of.rate.is_positive()).map(|of| of.burst);
     let all = listed.map(|of| (of.id, of.tokens, burst(of.id).unwrap_or(of.whole))).chain(moved);
     let all = all.map(|(id, tokens, whole)| (id, fraction_of(tokens, whole)));
     let withheld =
         all.chain(restored_rate_limits(&pool, me, region.raft_time(&pool, now))).take(POLICIES_MAX);
-    // From here on, the usage of the lost data counts as being elsewhere.
+    // From here on, usage that the lost data had reported counts like another region's.
     core.pool().set_usage(pool.usage(), Some((me, session.dataset_id)));
     let is_unreported = pool.cluster().dataset_id(me) != Some(session.dataset_id);
     let losses = Losses { is_unreported, withheld: withheld.collect() };
     core.faults().set_losses(losses, region.store().dataset_origin());
 }
 
-/// The token buckets whose pools start below their capacity after a restore.
+/// The token bucket policies whose pools are still below capacity after a restore from a backup, each with
+/// the missing fraction.
 fn restored_rate_limits(
     pool: &Pool,
     me: RegionId,

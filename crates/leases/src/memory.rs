@@ -1,11 +1,12 @@
-//! Keeps the tracked buckets and the pool's ledgers within `caller_limits.lease_memory_mib`.
+//! Keeps two tables within `caller_limits.lease_memory_mib`: the *demand table* of buckets that this region
+//! tracks, and the pool's *ledgers*, which record who holds what of each bucket.
 //!
 //! When the demand table runs full, the region forgets the buckets that were used longest ago. Their leases
 //! stay. It returns timed ones first, because the tokens of an expired lease count as spent.
 //!
-//! A ledger records spending, so it cannot be evicted early. Above half of their memory the region opens
-//! fewer, and [returns old leases](super::sweep). When ledgers run full, it opens them only for registered
-//! customers, whose additional keys share a [`KeyRoom`].
+//! A ledger records spending, so it cannot be evicted early. Once ledgers take half of their memory, the
+//! region opens fewer, and [returns old leases](super::sweep). When they run full, it opens them only for
+//! registered customers, whose additional keys share a [`KeyRoom`].
 
 use super::borrowed::{Borrowed, BorrowedBucket};
 use quorate_clock as clock;
@@ -20,28 +21,30 @@ use quorate_region::Region;
 use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 
-/// The time between checks. Under pressure, each one reads all tracked buckets.
+/// The time between two checks of the memory use. When memory is short, each check reads all tracked buckets.
 const CHECK_INTERVAL: Micros = Micros::millis(200);
-/// Eviction keeps the demand table this full. The rest takes new buckets while leases are on their way back.
+/// Buckets are evicted while the demand table is fuller than this percentage. The rest of the table takes new
+/// buckets while the evicted ones return their leases.
 const FILL_PERCENT: usize = 75;
 /// Work that no caller waits for pauses while the demand table is this full. Eviction begins earlier, and
 /// makes room.
 const MAINTENANCE_PERCENT: usize = 80;
-/// Replicas are told that memory is lacking once the ledgers take this percentage of theirs. It is below 100,
-/// since replicas hear of it a second late.
+/// Replicas are told that memory is lacking once the ledgers take this percentage of their allowance. It is
+/// below 100, since replicas hear of it a second late.
 const WARNING_PERCENT: usize = 98;
-/// Beyond the cap, customers' additional keys may open one ledger for every `BEYOND_CAP_ONE_IN` existing
-/// ones, while ledgers take less than twice their memory. A ledger without a window counts for
-/// [`LEDGER_LASTS`].
+/// Once the ledgers' memory is full, customers' additional keys may still open one new ledger per this many
+/// existing ones. That ends when ledgers take twice their memory.
 const BEYOND_CAP_ONE_IN: usize = 4;
+/// How long a ledger without a window counts against the room that is allowed beyond the memory cap.
 const LEDGER_LASTS: Micros = Micros::seconds(3_600);
 
 /// The memory use of ledgers and tracked buckets, as of the last check.
 #[derive(Debug, Default)]
 pub(super) struct LedgerMemory {
     checked: LastOccurrence,
-    /// The percentage of their allowed memory or number that the ledgers took.
+    /// The ledgers' memory or their number, whichever is higher, as a percentage of its cap.
     percent: usize,
+    /// When the ledgers or the demand table were last found full.
     last_lack: LastOccurrence,
     is_lacking: bool,
     /// Shares out the extra ledgers that customers' additional keys may open once memory is full.

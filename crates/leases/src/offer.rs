@@ -1,5 +1,6 @@
-//! A member's side of a takeover on a store that can fail over: it offers its data to the standby, and
-//! withdraws the offer before it starts other data.
+//! What a member (the region's main daemon) does so that its standby can take over, on a Redis that can fail
+//! over. Through the log, it *offers* the standby the right to go on with the current Redis data. It
+//! withdraws the offer before it starts on other data.
 
 use quorate_clock as clock;
 use quorate_pool::{Join, MemberPhase, OfferDataset, Op};
@@ -10,15 +11,15 @@ use quorate_region::Region;
 use quorate_region::pace::LastOccurrence;
 use quorate_store::{ConsentTicket, RegionStore, Session};
 
-/// The member's offer that a standby may continue its dataset.
+/// The member's permission, recorded in the log, for a standby to go on using the store's current data.
 #[derive(Debug, Default)]
 pub(super) struct StandbyOffer {
     /// Assumes a standby that the pool does not list, as in the simulation.
     presumes_standby: bool,
     /// The last session whose data this daemon has proposed to offer.
     offered_in: Option<Session>,
-    /// The store's wait for consent, and the nonce of the join that withdraws the offer and so ends that
-    /// wait.
+    /// Set while the store waits for permission to start new data. It holds the store's ticket, and the nonce
+    /// of the join that withdraws the offer and so grants that permission.
     withdrawal: Option<(ConsentTicket, u64)>,
     proposed: LastOccurrence,
 }
@@ -28,7 +29,8 @@ impl StandbyOffer {
         Self { presumes_standby, ..Self::default() }
     }
 
-    /// See [`LoopProgress::has_standby`](super::LoopProgress::has_standby).
+    /// Whether a standby may continue the region's data: see
+    /// [`LoopProgress::has_standby`](super::LoopProgress::has_standby).
     pub(super) fn has_standby(&self, region: &Region<impl Log, impl RegionStore>) -> Option<bool> {
         region.epoch().filter(|_| !region.is_standby())?;
         let pool = region.pool();
@@ -42,7 +44,8 @@ impl StandbyOffer {
         )
     }
 
-    /// The offer or its withdrawal, until the pool has applied it.
+    /// The operation that offers the data to the standby or withdraws the offer. It is repeated until the
+    /// pool has applied it.
     pub(super) fn next(&mut self, region: &Region<impl Log, impl RegionStore>, now: Micros) -> Option<Op> {
         let (me, consent) = (region.id()?, region.store().consent().filter(|consent| consent.is_required())?);
         let pool = region.pool();

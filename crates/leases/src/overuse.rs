@@ -1,7 +1,8 @@
-//! Finds the buckets of which the region has used more than a lowered quota leaves it.
+//! After a quota is lowered, finds the buckets in which this region has already spent more than its new part.
 //!
-//! What a region spends of its reserve is in no ledger, so the [sweep](super::sweep) misses it. But it is in
-//! the usage. A lease request then reports the debt, and the other regions stop spending.
+//! The pool's ledgers do not record what a region spends of its reserve, so the [sweep](super::sweep) misses
+//! it. But the usage rows (the counts for billing, one per bucket and window) do. A lease request then
+//! reports the debt, and the other regions stop spending.
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
@@ -17,10 +18,11 @@ use quorate_store::RegionStore;
 use quorate_usage::Leases as _;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The rows that one step reads, and the least time between two steps.
+/// The most usage rows that one step of the search reads.
 const PAGE: usize = 2_048;
+/// The least time between two steps of the search.
 const GAP: Micros = Micros::millis(50);
-/// Beyond this many waiting searches, one for all rows replaces them.
+/// Beyond this many waiting searches, a single search of all usage rows replaces them.
 const SEARCHES_MAX: usize = 4_096;
 /// Usage from before a change may still be unreported, so each search is repeated after these times.
 const REPEAT_AFTER: [Micros; 3] = [Micros::ZERO, Micros::seconds(2), Micros::seconds(30)];
@@ -31,7 +33,8 @@ type RowFilter = Option<CustomerId>;
 /// Searches the rows of usage for buckets that have spent more than a lowered quota allows.
 #[derive(Debug, Default)]
 pub(super) struct OveruseSearch {
-    /// The policy version, the customers' revision and the count of reductions at the last check.
+    /// The policy version, the customers' revision, and the count of changes that may have lowered a
+    /// customer's limit, as of the last check.
     seen: (u64, u64, u64),
     /// The searches that have yet to begin, by the time at which they are due.
     waiting: BTreeSet<(Micros, RowFilter)>,
@@ -41,7 +44,8 @@ pub(super) struct OveruseSearch {
 }
 
 impl OveruseSearch {
-    /// Makes the next overused buckets send a lease request, unless the loop has enough to do.
+    /// Reads the next page of usage rows, and makes the overspent buckets send a lease request. Does nothing
+    /// while the lease loop is busy.
     pub(super) fn run(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -79,6 +83,7 @@ impl OveruseSearch {
         }
     }
 
+    /// Schedules searches if the policies have changed or a customer's limit has been lowered.
     fn note_changes(&mut self, pool: &Pool, now: Micros) {
         let current = (pool.version(), pool.customers().revision(), pool.customer_reductions());
         let (version, revision, reductions) = std::mem::replace(&mut self.seen, current);
@@ -119,6 +124,7 @@ impl OveruseSearch {
     }
 }
 
+/// The usage rows that a change of customers can affect.
 fn rows_of(change: &EntryChange) -> RowFilter {
     match change {
         EntryChange::Customer(id, _) | EntryChange::Credit(_, CreditOwner::Customer(id), _) => Some(*id),

@@ -1,10 +1,12 @@
-//! Passes callers' pauses to the log, and the log's to the limiter.
+//! Replicates *pauses*, by which a caller stops a bucket from admitting requests for a time. It proposes this
+//! region's new pauses to the log, and gives the limiter those of all regions.
 
 use quorate_pool::Op;
 use quorate_raft::Log;
 use quorate_region::Region;
 use quorate_store::RegionStore;
 
+/// Keeps the limiter's paused buckets in step with the pool's.
 #[derive(Debug, Default)]
 pub(super) struct PauseExchange {
     /// The revision of the pool's pauses that the limiter was last given.

@@ -1,4 +1,5 @@
-//! Compiles the pool's policies for the limiter, and acknowledges them.
+//! Compiles the pool's policies for the limiter, and *acknowledges* each version through the log once this
+//! region obeys it. A change is *settling* until the regions may use their new reserves in full.
 
 use super::absent::{AbsentLevels, IN_FLIGHT_MAX};
 use super::sweep::Sweep;
@@ -20,22 +21,26 @@ use quorate_store::{RegionStore, Session};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The level of absent buckets until the store's clock is read: empty and not refilling.
+/// The level assumed for buckets that have no key in the store, until the store's clock is known: empty and
+/// not refilling.
 const EMPTY: InitialLevel = InitialLevel { level: Tokens::ZERO, at: Micros(i64::MAX / 4) };
 
 /// Keeps the limiter's policies in step with the pool's, and acknowledges each version.
 #[derive(Debug, Default)]
 pub(super) struct PolicyActivation {
+    /// Requests that match no policy are admitted.
     unmatched_allowed: bool,
     version: u64,
-    /// A policy change was still settling at the last check.
+    /// At the last check, a policy change had not yet taken full effect in all regions.
     was_settling: bool,
-    /// Some shares are capped in every window, because the pool does not yet know which windows a change
-    /// affects.
+    /// Some of the region's shares are capped in all windows, because the pool does not yet know which
+    /// windows a policy change affects.
     has_open_caps: bool,
     /// When reading the pool's policies last changed the active ones.
     activated: LastOccurrence,
     acknowledged: LastOccurrence,
+    /// When the region last acknowledged that it has reduced the parts of leases that it keeps in a
+    /// partition.
     kept_acknowledged: LastOccurrence,
     absent: AbsentLevels,
 }
@@ -57,8 +62,8 @@ impl PolicyActivation {
         }
     }
 
-    /// Refreshes the active policies while a change settles, and once more at the end, since the usable
-    /// reserve grows with Raft time.
+    /// Refreshes the active policies while a change is taking effect, and once more at the end. The reserve
+    /// that the region may use grows with Raft time meanwhile.
     pub(super) fn follow_settling(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let is_settling = self.version > 0 && (self.has_open_caps || !region.pool().is_settled());
         if std::mem::replace(&mut self.was_settling, is_settling) || is_settling {
@@ -66,7 +71,8 @@ impl PolicyActivation {
         }
     }
 
-    /// Whether the policies wait for the region's join, or for the version of the edition in its store.
+    /// Whether activating the policies still waits, in a region with replicas. It waits for the region's
+    /// join, or to learn which policy version the store holds for the replicas.
     pub(super) fn await_replicas(&self, core: &Core) -> bool {
         (core.active().awaits_store || self.version == 0) && core.replicas().are_expected()
     }
@@ -81,7 +87,7 @@ impl PolicyActivation {
         &mut self.absent
     }
 
-    /// Notes for later daemons what absent buckets hold.
+    /// Saves the level of buckets without a key in the store, for later daemons.
     pub(super) async fn write_note(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let is_newest = || region.epoch().is_some() && self.version == region.pool().version();
         if self.absent.is_note_outdated_by(self.version) && is_newest() {
@@ -102,8 +108,8 @@ impl PolicyActivation {
             // An earlier daemon acknowledged a newer version, and this one has yet to catch up with it.
             return false;
         }
-        // Buckets may have expired under newer policies of another daemon, long before these would refill
-        // them.
+        // Another daemon may have used newer policies. Under those, keys may have expired long before these
+        // policies would have refilled their buckets.
         let is_behind = |session: Session| {
             session.kept && region.epoch().is_none() && core.replicas().may_have_used_newer(version, session)
         };
@@ -229,8 +235,9 @@ impl PolicyActivation {
         Some(Op::Ack { ack, reached: region.pool().cluster().has_liveness_leases().then_some(reached) })
     }
 
-    /// Acknowledges that the region has reduced its kept parts. A standby never does. Nor does a member until
-    /// its dataset starts, since a standby on a replaced primary may still use the former parts.
+    /// Acknowledges that the region has reduced the parts of its leases that it may use in a partition. A
+    /// standby never does so. A member waits until the store's current data has started, since a standby on a
+    /// replaced Redis primary may still use the former parts.
     pub(super) fn acknowledge_kept(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -281,6 +288,7 @@ impl RegionShares<'_> {
         }
     }
 
+    /// For a quota that may be `split`: what earlier changes mean for the region's share of running windows.
     fn past(&self, view: PolicyView<'_>) -> PastWindows {
         if !self.pool.limits().may_be_split(view.id) {
             return PastWindows::default();

@@ -1,4 +1,5 @@
-//! The request step: shrinks the buckets in the store, then proposes their lease requests.
+//! The second step of a lease: shrinks the buckets in the store to what their plans keep, then proposes their
+//! lease requests to the log.
 //!
 //! Safety depends on this order. The pool may grant returned capacity to another region at once, so this
 //! region must have stopped using it.
@@ -31,25 +32,27 @@ use tokio::time::Instant;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
 
-/// Operations that share a proposal.
+/// Log operations that are sent to Raft as one proposal.
 #[derive(Default)]
 pub(super) struct ProposalBatch {
     ops: Vec<Op>,
     /// The bucket and sequence number of each lease request.
     requests: Vec<(BucketId, u64)>,
     span: Option<Span>,
-    /// Ledgers are scarce, so only customers get new standing allotments.
+    /// The pool is short of room for ledgers. Only registered customers then get new standing allotments
+    /// (quota tokens that a region gets in each window without asking).
     saves_memory: bool,
 }
 
-/// A bucket that the store is preparing.
+/// A bucket whose lease the store is shrinking, with what its lease request will need afterwards.
 struct PreparingBucket {
     bucket: BucketId,
     plan: LeasePlan,
     spec: BucketSpec,
     /// The parts of their leases that regions keep in a partition.
     keeping: LeaseRetention,
-    /// The incarnation that the region's recorded lease lasts for, if it is tied to one.
+    /// The stretch of the region's liveness with which its recorded lease ends. `None` if the lease is not
+    /// tied to one.
     held_in: Option<Incarnation>,
     /// The last known level before the call, and its time.
     level_before: (Tokens, Micros),
@@ -78,8 +81,8 @@ impl ProposalBatch {
         Self { ops, ..Self::default() }
     }
 
-    /// An empty batch for lease requests. If it `saves_memory`, it begins standing allotments only for
-    /// customers.
+    /// An empty batch for lease requests. If it `saves_memory`, only registered customers get quota tokens in
+    /// later windows without asking.
     pub(super) fn new(saves_memory: bool) -> Self {
         Self { saves_memory, ..Self::default() }
     }
@@ -148,7 +151,7 @@ impl ProposalBatch {
             prepared
         {
             let Some(tracked) = borrowed.get_mut(&bucket) else { continue };
-            // Requests that were served since the plan have left the level already.
+            // Requests that were served since the plan was made are already deducted from the level.
             let plan = LeasePlan { waiting: plan.waiting.min(tracked.demand.waiting()), ..plan };
             let mut store = PreparedBucket {
                 level: prepared.level - spec.overdraft + resets.pending_fill(&pool, &bucket, me, epoch),
@@ -242,7 +245,7 @@ fn store_calls(
     plans.iter().filter_map(call).unzip()
 }
 
-/// Reports less than the store holds, if such a bug is planted.
+/// Reports less than the store holds, if a test has switched on such a deliberate bug.
 fn plant_bugs(store: &mut PreparedBucket, plan: &LeasePlan, kind: LeaseKind, is_own: bool) {
     if planted(Bug::InheritedLeaseUnreported) && kind == LeaseKind::Rate && !is_own {
         (store.burst, store.rate) = Default::default();
@@ -364,7 +367,7 @@ impl FinishedProposal {
                     tracked.borrower.void_request();
                 }
             }
-            // The bucket stays marked until it is considered again.
+            // The bucket stays marked as blocked until it is considered again.
             borrowed.wake(bucket, now + RETRY_INTERVAL);
         }
     }

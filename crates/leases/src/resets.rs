@@ -1,8 +1,9 @@
 //! Applies the region's part of an operator's reset or correction to its store.
 //!
-//! A reset fills the bucket, and a [`Correction`] sets it to a level. The region removes any excess before it
-//! confirms through the log, retrying as needed. It adds tokens only after the confirmation is committed, and
-//! at most once. What a token bucket then has no room for goes to the pool, like a refund.
+//! A *reset* fills the bucket, and a [`Correction`] sets it to a level. The region removes any excess before
+//! it *confirms* the operation through the log, retrying as needed. It adds tokens only after the
+//! confirmation is committed, and at most once. Tokens that do not fit into a token bucket then go to the
+//! pool, like a refund.
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
@@ -29,6 +30,7 @@ const RECHECK_AFTER: Micros = Micros::millis(100);
 pub(super) struct Resets {
     /// Per bucket: the number of the last reset whose tokens were added, or may have been.
     filled: BTreeMap<BucketId, u64>,
+    /// The corrected buckets whose excess the region has already removed.
     lowered: BTreeMap<BucketId, LoweredBucket>,
     /// When resets other than corrections were last confirmed.
     confirmed: LastOccurrence,
@@ -50,9 +52,9 @@ struct LoweredBucket {
 #[derive(Clone, Copy, Debug, Default)]
 struct Shortfall {
     tokens: Tokens,
-    /// Where one region serves: the empty burst that a token bucket has at the target. Leases bring their
-    /// tokens with burst, so less empty burst means that refunds or refill have made up for some of the
-    /// `tokens`.
+    /// Set if only one region serves: how much of a token bucket's capacity is empty once it is at the
+    /// target. A lease adds tokens and capacity alike. So if less is empty later, refunds or refill have
+    /// already made up for some of the `tokens`.
     empty_burst: Option<Tokens>,
 }
 
@@ -72,15 +74,15 @@ impl Resets {
             .reset(bucket)
             .filter(|reset| !pool.leases_permits(reset.policy) && !pool.leases_slots(reset.policy));
         let Some(reset) = reset else { return Tokens::ZERO };
-        // What an earlier epoch has confirmed is never added.
+        // A reset that the region confirmed in an earlier epoch never adds its tokens.
         let taken = || reset.taken(me, epoch).filter(|_| self.is_unfilled(bucket, reset));
         let due = reset.pending_for(me).or_else(taken);
         let is_correction = pool.correction(bucket).is_some();
         if is_correction { due.and(self.lacks(bucket, reset.number)) } else { due }.unwrap_or_default()
     }
 
-    /// Whether the region must give up nothing of the bucket. A reset's tokens need the space, and until a
-    /// correction is confirmed the pool discards what a token bucket returns.
+    /// Whether the region must keep its whole lease of the bucket for now. A reset's tokens need the space.
+    /// And until a correction is confirmed, the pool discards what a token bucket returns.
     pub(super) fn holds_lease(&self, pool: &Pool, bucket: &BucketId, me: RegionId, epoch: u64) -> bool {
         let is_unconfirmed = |reset: &Reset| {
             reset.pending_for(me).is_some()
@@ -95,7 +97,8 @@ impl Resets {
         self.filled.get(bucket).is_none_or(|number| *number < reset.number)
     }
 
-    /// The tokens that the bucket lacks, once it is lowered for this correction.
+    /// The tokens that the bucket lacks to reach the target of correction `number`. `None` until any excess
+    /// has been removed.
     fn lacks(&self, bucket: &BucketId, number: u64) -> Option<Tokens> {
         self.shortfall(bucket, number).map(|shortfall| shortfall.tokens)
     }
@@ -104,8 +107,8 @@ impl Resets {
         self.lowered.get(bucket).filter(|lowered| lowered.number == number).map(|lowered| lowered.shortfall)
     }
 
-    /// Lowers the buckets of new corrections, and returns the operations that confirm pending resets. No
-    /// tokens are added before they are committed. Call this before leases are installed.
+    /// Removes the excess from newly corrected buckets, and returns the operations that confirm pending
+    /// resets. No tokens are added before those are committed. Call this before leases are installed.
     pub(super) async fn confirm(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -252,8 +255,8 @@ impl DueReset {
             return self.occupy_slots(region, borrowed, policy).await.map(Shortfall::from);
         }
         if policy.pooled {
-            // The target includes a lease that was granted before the correction, so that goes in first. A
-            // later one has the corrected pool's tokens, and goes in afterwards.
+            // The target includes a lease that was granted before the correction, so install that first. A
+            // later lease has the corrected pool's tokens, and is installed afterwards.
             let is_later = region.pool().is_granted_after_correction(self.bucket, region.id()?);
             installer.read_records(region, borrowed, [self.bucket].into());
             if !is_later && borrowed.get(&self.bucket).is_some_and(|tracked| tracked.is_installing()) {
@@ -279,8 +282,9 @@ impl DueReset {
         lowered.allowed.then(Shortfall::default)
     }
 
-    /// The level that a correction asks for. A `split` share may have been lowered since. A share that is
-    /// only withheld counts at its settled size, since the correction overrides the withholding.
+    /// The level that a correction asks for, capped at a `split` share that may have been lowered since. A
+    /// share that is only smaller for now, during a change, counts at its final size, since the correction
+    /// overrides that.
     fn target(&self, policy: &ActivePolicy) -> Tokens {
         let size = policy.share.cap().max(policy.settled_share.cap());
         if policy.pooled { self.tokens } else { self.tokens.min(size) }
@@ -296,7 +300,7 @@ impl DueReset {
     ) -> Option<Tokens> {
         let probe = region.store().take(policy.take(self.bucket, Tokens::ZERO)).await.ok()?;
         let stored = probe.outcomes.first()?.as_bucket()?;
-        // An overdraft that went with lost data occupies nothing of the limit.
+        // An overdraft that counts as used only because the store lost its data occupies none of the limit.
         let has_lost = region.core().faults().lost_at().zip(policy.shape.slide());
         let is_lost = has_lost.is_some_and(|(at, slide)| probe.now < at + slide.span);
         let lost_overdraft = if is_lost { policy.share.overdraft } else { Tokens::ZERO };
@@ -337,8 +341,8 @@ impl DueReset {
         false
     }
 
-    /// Adds the region's part, which for a correction is the bucket's `shortfall`. `None` if nothing is
-    /// missing.
+    /// Adds the region's part of a reset to the bucket. For a correction, it adds the bucket's `shortfall`.
+    /// `None` if nothing is missing.
     async fn fill(
         &self,
         region: &Region<impl Log, impl RegionStore>,
@@ -380,6 +384,8 @@ impl DueReset {
         Ok(empty_burst_now.map_or(tokens, |now| tokens.min(now - empty_burst)))
     }
 
+    /// The store call that raises a corrected bucket by the tokens that it `lacks`. `None` if no call is
+    /// needed.
     fn correction_call(&self, policy: &ActivePolicy, core: &Core, lacks: Tokens) -> Option<Take> {
         let permits = matches!(policy.count, Some((CountKind::Permits, _)));
         if !permits && !lacks.is_positive() || self.is_over(policy, core)? {
@@ -430,8 +436,8 @@ impl DueReset {
         Some(policy.take_in((window, time.now()?), policy.store_window(window, time)?, self.bucket, cost))
     }
 
-    /// Refunds to the pool what a correction's fill has overflowed. The target counts on the lease as the
-    /// pool knew it, but the region may have been returning that lease.
+    /// Refunds to the pool the tokens of a correction that did not fit into the bucket. The target assumes
+    /// the lease that the pool knew of, but the region may have been returning that lease.
     fn pass_on_overflow(
         &self,
         region: &Region<impl Log, impl RegionStore>,
@@ -451,7 +457,8 @@ impl DueReset {
         }
     }
 
-    /// A sole region leases the burst that a correction has emptied, even if its own level stays.
+    /// If only one region serves, has it lease the capacity that a correction has emptied in the pool, even
+    /// if its own level is unchanged.
     fn lease_emptied_burst(&self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
         let (pool, now) = (region.pool(), clock::now());
         if self.correction.is_some()
@@ -478,7 +485,7 @@ impl DueReset {
         let has_lease =
             |me: RegionId| region.pool().lease(key, me).is_some_and(|own| own.tied_incarnation().is_some());
         if let Some(me) = region.id().filter(|me| slides || has_lease(*me)) {
-            // Its record no longer shows what the region has.
+            // The pool's record no longer shows what the region has.
             let tracked =
                 borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
             if let Some(tracked) = tracked.filter(|_| slides || self.correction.is_some()) {
@@ -518,7 +525,7 @@ fn level_of(taken: &Taken) -> Option<Tokens> {
     taken.outcomes.first().map(ChargeOutcome::level)
 }
 
-/// The empty burst in the answer to a single charge.
+/// The unfilled capacity of the bucket, from the store's answer to a single charge.
 fn empty_burst_of(taken: &Taken) -> Option<Tokens> {
     taken.outcomes.first()?.as_bucket().map(|bucket| bucket.cap - bucket.level)
 }

@@ -1,4 +1,6 @@
-//! The lease loop's task: waits for an event, then runs its parts.
+//! The lease loop's task: waits for an event, then plans, requests and installs leases, and runs its
+//! background jobs (its *parts*). The *member* is the region's main daemon, and a *standby* runs this loop in
+//! its place after a takeover.
 
 use super::borrowed::Borrowed;
 use super::clock_reports::ClockReports;
@@ -57,22 +59,24 @@ pub const LATE_LINE: &str =
 pub struct LoopProgress {
     /// The policy version in use, or 0 until the cluster is founded and its policies are read.
     pub policies: u64,
-    /// The region's epoch, once it has joined under the current store session.
+    /// The number under which the region leases (its epoch), once it has joined under the current store
+    /// session.
     pub epoch: Option<u64>,
-    /// The region has joined for the first time, and has yet to mark its buckets as full.
+    /// The region has joined for the first time, and has yet to tell the store that unused buckets are full.
     pub is_filling: bool,
     /// The memory for leases is full, so further buckets get no lease.
     pub lacks_memory: bool,
     /// The log answers too late, so `on_partition: local` applies.
     pub is_slow: bool,
-    /// Whether a standby may continue the region's data. `None` until the member has caught up with the log.
+    /// Whether a standby may take over and go on with the region's Redis data. `None` until the member has
+    /// caught up with the log.
     pub has_standby: Option<bool>,
-    /// On a standby: until when it may let replicas spend, on its monotonic clock. The member can start
-    /// another dataset only after that.
+    /// On a standby: until when it may let replicas spend, on its monotonic clock. The member can start using
+    /// new Redis data only after that.
     pub replicas_may_spend_until: Option<Micros>,
 }
 
-/// The lease loop of one region. It owns the parts, and hands each what it needs of the others.
+/// The lease loop of one region. It owns the background jobs, and hands each what it needs of the others.
 pub struct LeaseLoop<L, S> {
     region: Region<L, S>,
     borrowed: Borrowed,
@@ -81,7 +85,8 @@ pub struct LeaseLoop<L, S> {
     installer: Installer,
     joining: Joining,
     offer: StandbyOffer,
-    /// This daemon or another of the region may have had a session with a store.
+    /// This daemon, or an earlier one of the region, may already have used a store, and so spent from the
+    /// reserves.
     had_session: bool,
     liveness: LivenessRenewals,
     policies: PolicyActivation,
@@ -99,9 +104,11 @@ pub struct LeaseLoop<L, S> {
     last_losses_check: LastOccurrence,
     moves: MoveTimes,
     debts: DebtPublisher,
-    /// The pool's record of what the region's dataset lacks, as of the last check.
+    /// The windows whose spending the region does not know after a data loss, as the pool recorded them at
+    /// the last check.
     gaps: Option<Gaps>,
-    /// When the loop last handed buckets that were decided alone back to the pool.
+    /// When the loop last settled with the pool the buckets that the region had decided without it, as in a
+    /// partition.
     last_hand_back: LastOccurrence,
     accounting: Accounting,
     pauses: PauseExchange,
@@ -110,8 +117,8 @@ pub struct LeaseLoop<L, S> {
 }
 
 impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
-    /// A loop that does nothing until [`Self::run`]. The longest round trip between regions, `rtt_max`, says
-    /// when the log is slow.
+    /// A loop that does nothing until [`Self::run`]. `rtt_max` is the longest round trip between regions, by
+    /// which the loop judges whether the log is slow.
     #[must_use]
     pub fn new(
         raft: L,
@@ -160,7 +167,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         Self { drain_within, ..self }
     }
 
-    /// Sets how long one renewal keeps the region live.
+    /// Sets how far one renewal extends the common deadline of the region's leases.
     #[must_use]
     pub fn live_for(self, length: Duration) -> Self {
         Self { liveness: LivenessRenewals::new(Micros::from_duration(length)), ..self }
@@ -173,14 +180,15 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self
     }
 
-    /// The handle through which the replicas' host tells the loop of their usage.
+    /// The handle through which the task that serves the region's replicas tells the loop of their usage.
     #[must_use]
     pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
         self.accounting.replica_usage()
     }
 
-    /// Makes this the loop of a standby for the member `node`. It reports its wall clock as `own_id`. A
-    /// takeover `on_offer` lasts only as long as the member's [offer](quorate_pool::OfferDataset).
+    /// Makes this the loop of a standby that replaces the member with Raft id `node`. The standby reports its
+    /// wall clock under `own_id`. With `on_offer`, the takeover lasts only as long as the member's
+    /// [offer](quorate_pool::OfferDataset) to go on with its data.
     #[must_use]
     pub fn standing_in_for(mut self, node: u64, own_id: RegionId, on_offer: bool) -> Self {
         self.region.take_over(Takeover::new(node, own_id, on_offer, clock::now()));
@@ -280,7 +288,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     }
 
     fn on_proposed(&mut self, done: &FinishedProposal) {
-        // First update the contact, so that requests which wake to a failure may decide alone.
+        // First update whether the log is reachable, so that requests which wake to a failure may be decided
+        // without the pool.
         self.watch_contact(clock::now());
         done.report(self.region.core(), &mut self.borrowed);
     }
@@ -306,7 +315,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             return;
         }
         for batch in due.chunks(STORE_BATCH_MAX) {
-            // A plan for a newer pool would return burst that the store's older shape still needs.
+            // If the pool has newer policies, a plan would return burst that the store still needs under the
+            // active ones.
             if region.pool().version() != self.policies.version() {
                 self.policies.read(region);
             }
@@ -361,7 +371,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         }
     }
 
-    /// Tells the limiter of outages and losses, and the pool of what the region has admitted alone.
+    /// Tells the limiter of outages and data losses, and tells the pool what the region has admitted without
+    /// it.
     async fn watch_faults(&mut self) {
         let now = clock::now();
         self.watch_contact(now);
@@ -406,7 +417,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         self.overuse.run(region, borrowed, now);
         self.debts.renew(region, now);
         region.core().shares().rank(region.core().replicas().alive() + 1);
-        // The raise comes first, so that the rest of its entry applies at the new level.
+        // Raise the feature level first, so that the rest of the log entry applies at the new level.
         let mut ops = Vec::from_iter(self.leader.raise_level(region, now));
         ops.extend(self.joining.join(region, now));
         let reported_epoch = self.accounting.reports.stop_note.reported_epoch();
@@ -480,7 +491,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if before.is_some() || session.kept {
             self.accounting.reports.stop_note.forget_reported_epoch();
         }
-        // Another daemon had the store in between, so this one knows no more of it than after a restart.
+        // Another daemon has used the store since this one's last session, so this one knows no more of it
+        // than after a restart.
         let is_regained = before.is_some() && session.kept;
         if is_regained {
             self.policies.absent().forget_note();

@@ -1,4 +1,8 @@
-//! Joins under a new epoch for each store session, and tells the store what to presume about absent buckets.
+//! Joins the region to the cluster for each new *session*: one daemon's unbroken use of the store. The join
+//! gives it a new *epoch*, the number under which it then leases.
+//!
+//! The region also tells the pool which *dataset* it has (the store's data since it was last empty), and
+//! tells the store whether buckets without a key are full.
 
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{DescribeDataset, Gaps, Join, MemberPhase, NameDataset, Op, RegionId, TakeOver};
@@ -8,13 +12,13 @@ use quorate_region::Region;
 use quorate_region::pace::LastOccurrence;
 use quorate_store::RegionStore;
 
-/// Whether an earlier daemon of the region may have had a session.
+/// Whether an earlier daemon of the region may have used a store, and so spent from the reserves.
 pub(super) fn may_have_had_session(raft: &impl Log) -> bool {
     raft.acknowledged_version() > 0
 }
 
-/// Records on disk that the region has had a session, by acknowledging policy version 1. That promises
-/// nothing else.
+/// Records on disk that the region has used a store, by acknowledging policy version 1. Acknowledging that
+/// version promises nothing else.
 pub(super) async fn remember_session(raft: &impl Log) {
     if !may_have_had_session(raft)
         && let Err(error) = raft.acknowledge(1).await
@@ -23,7 +27,8 @@ pub(super) async fn remember_session(raft: &impl Log) {
     }
 }
 
-/// The cluster time. A region that leaves reads it from its local pool, since the pool ignores its clock.
+/// The cluster time. A region that is leaving takes it from its local pool, since the pool ignores that
+/// region's clock reports.
 fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: Micros) -> Option<Micros> {
     region.core().time().now().or_else(|| {
         let pool = region.pool();
@@ -36,10 +41,12 @@ fn cluster_time(region: &Region<impl Log, impl RegionStore>, me: RegionId, now: 
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     joined: LastOccurrence,
+    /// When the region last proposed the id of the store's data.
     named_dataset: LastOccurrence,
+    /// When the region last proposed which counts the store's data lacks.
     described: LastOccurrence,
-    /// The store's absent buckets must not be marked as full: that is done already, or an earlier session may
-    /// have spent from them.
+    /// Buckets without a key in the store must not be marked as full. Either that is done already, or an
+    /// earlier session may have spent from them.
     marked_full: bool,
 }
 
@@ -63,7 +70,8 @@ impl Joining {
         if nonce == session.nonce || planted(Bug::TwoSessions) && region.epoch().is_some() {
             return None;
         }
-        // A daemon that has lost the store must not end the epoch of one that has taken it over.
+        // A daemon that has been displaced from the store must not end the epoch of the daemon that took
+        // over.
         if !region.is_attached() || !self.joined.retry(now) {
             return None;
         }
@@ -75,9 +83,9 @@ impl Joining {
         })
     }
 
-    /// Reports the id of the store's dataset, with or after the join. Every lease needs it, so a region
-    /// leases nothing from the log of an older release. `reported` is the epoch in which the last daemon
-    /// stopped, if it had reported all usage.
+    /// The operation that tells the pool the id of the store's data, with or after the join. Every lease
+    /// needs that id, so a region leases nothing from the log of an older release. `reported` is the epoch in
+    /// which the last daemon stopped, if it had reported all usage.
     pub(super) fn name_dataset(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -91,8 +99,8 @@ impl Joining {
         is_due.then_some(Op::NameDataset { name, stopped_in: reported })
     }
 
-    /// Tells the pool which windows the store and the accounts know nothing about, so that operators see what
-    /// that withholds.
+    /// Tells the pool for which windows the store, and the member's accounts of `split` quotas, do not know
+    /// what was spent. Operators then see how many tokens that withholds.
     pub(super) fn describe_dataset(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -108,7 +116,7 @@ impl Joining {
         let starts_in = origin.start - store.now();
         let lost_until = || region.core().time().last_start_lost(now + starts_in).unwrap_or(time + starts_in);
         let until = known.map_or_else(|| (!origin.full).then(lost_until), |known| known.store);
-        // A standby has no accounts to ask.
+        // A standby has no accounts of `split` quotas, so it keeps what the pool knows of them.
         let accounts = store.accounts_coverage().or(known.map(|known| (known.accounts, known.has_advances)));
         let (accounts, has_advances) = accounts.unwrap_or((Micros::MAX, true));
         let gaps = Gaps { store: until, accounts: accounts.min(until.unwrap_or_default()), has_advances };
@@ -129,7 +137,8 @@ impl Joining {
             && region.session().is_some_and(|session| !session.kept)
     }
 
-    /// Marks absent buckets as full on the region's first join. An earlier session rules that out.
+    /// On the region's first join, tells the store that buckets without a key are full. It does not if an
+    /// earlier session may have spent from them.
     pub(super) async fn mark_full(&mut self, region: &Region<impl Log, impl RegionStore>) {
         let (Some(session), Some(epoch)) = (region.session(), region.epoch()) else { return };
         if self.marked_full || session.kept || epoch != 1 && !planted(Bug::FullAfterLoss) {

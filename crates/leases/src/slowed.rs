@@ -1,14 +1,17 @@
-//! Keeps idle token buckets in the store after their rate has fallen, where one region serves.
+//! Extends the expiry of idle token buckets' keys after their rate has been lowered, in a cluster where only
+//! one region serves. A bucket without a key counts as full, so a key must not expire before its bucket has
+//! refilled.
 //!
-//! A key lasts for 6 s or more after the former rate has filled its bucket. The member has that long to
-//! extend it.
+//! A key lasts for 6 s or more after the former rate would have filled its bucket. The member (the region's
+//! main daemon) has that long to extend it.
 //!
 //! | after a change of | the member |
 //! | --- | --- |
 //! | a policy | has the store [search](RegionStore::prolong) for its buckets: at once, and again when no daemon writes them under the former limit |
 //! | a customer | reads its bucket, which the store then writes under the new limit |
 //!
-//! A recovery does not send those steps again, so after one the member repeats them for its last changes.
+//! The recovery from a Redis failover does not resend those calls, so the member then repeats them for its
+//! last changes.
 
 use super::absent::IN_FLIGHT_MAX;
 use futures::future::join_all;
@@ -23,14 +26,15 @@ use quorate_store::{KeyCursor, RegionStore};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// How long one round may hold up the lease loop.
+/// How long extending keys may hold up the lease loop at a time.
 const ROUND_TIME: Micros = Micros::millis(20);
 /// The most customers' buckets that wait to be read.
 const READS_MAX: usize = 65_536;
-/// How long a change is remembered, so that its work can be repeated after the store's recovery. No recovery
-/// uses a copy that lags by over a minute, and a search takes some time.
+/// How long a lowered rate is remembered, so that its keys can be extended again after a Redis failover. No
+/// recovery uses a Redis replica that lags by over a minute, and a scan takes some time.
 const REPEATED_FOR: Micros = Micros::seconds(120);
-/// Of the changes within this time, only the first is remembered, which covers the others.
+/// Of several rate changes within this time, only the first is remembered. Repeating the work for it covers
+/// the others too.
 const MERGED_WITHIN: Micros = Micros::seconds(5);
 
 /// Extends the store's keys of token buckets whose rate has been lowered.
@@ -40,7 +44,7 @@ pub(super) struct SlowedBuckets {
     seen: Option<Arc<ActivePolicies>>,
     /// For each recent change that has slowed a bucket: when it came, and the policies before it.
     recent_changes: VecDeque<(Micros, Arc<ActivePolicies>)>,
-    /// See [`RegionStore::generation`].
+    /// The store's generation at the last check, which a recovery changes: see [`RegionStore::generation`].
     generation: u64,
     search: Option<ProlongSearch>,
     /// The customers' buckets to read, each as its due time, its policy's id and its own id.
@@ -55,7 +59,7 @@ struct ProlongSearch {
     slowdowns: Slowdowns,
     due: Micros,
     cursor: KeyCursor,
-    /// When the search is due once more.
+    /// When the scan is repeated, to catch keys that were still being written under the former rate.
     again_at: Option<Micros>,
 }
 
@@ -144,7 +148,7 @@ impl SlowedBuckets {
         };
         let page = Vec::from_iter(self.reads.drain(..due));
         let are_read = join_all(page.iter().map(read)).await;
-        // Failed reads go to the end of the queue, so that a shard that is away does not hold up the others.
+        // Failed reads go to the end of the queue, so that an unreachable shard does not hold up the others.
         self.reads
             .extend(page.iter().zip(&are_read).filter(|(_, is_read)| !**is_read).map(|(read, _)| *read));
         page.is_empty() || are_read.contains(&true)

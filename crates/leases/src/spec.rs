@@ -1,4 +1,4 @@
-//! What the store must be told of a bucket, and what its levels mean, under the policies in force.
+//! Derives a bucket's parameters for store calls, such as its rate and capacity, from the policies in force.
 
 use super::borrower::LeaseKind;
 use quorate_clock as clock;
@@ -21,19 +21,20 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug)]
 pub struct BucketSpec {
     pub kind: LeaseKind,
-    /// The bucket without a lease.
+    /// The bucket's rate and capacity from the region's reserve alone, without a lease.
     pub shape: ReserveShape,
     /// The bucket's level if the store does not hold it.
     pub initial: AbsentBucket,
     /// The region's usable reserve, without its overdraft.
     pub share: Share,
-    /// The level at which the bucket has no tokens of its own and no debt.
+    /// How far the region may overdraw the bucket. Stored levels include this amount, so at this level the
+    /// bucket has neither tokens nor a debt.
     pub overdraft: Tokens,
     /// The pool's part of the limit.
     pub pool: Tokens,
-    /// The store may have lost the bucket of this window, or slots that are still occupied.
+    /// A data loss may have erased this window's bucket, or a sliding limit's slots that are still occupied.
     pub is_lost: bool,
-    /// The region's allowance, if the bucket holds permits.
+    /// For a concurrency limit: the region's allowance of permits (concurrency slots).
     pub permits: Option<Allowance>,
     /// False if the policy has no pool any more, so that a lease can only be returned.
     pub is_pooled: bool,
@@ -46,11 +47,13 @@ impl BucketSpec {
         Self { kind: LeaseKind::Rate, shape, initial, share, overdraft, pool, is_lost, permits, is_pooled }
     }
 
-    /// The reserve to plan with. A leased token bucket has none until the store's dataset `has_started`.
+    /// The reserve to plan with. A token bucket has none until the region may spend from the store's current
+    /// data (`has_started`).
     pub fn share_if(&self, has_started: bool) -> Share {
         if has_started || self.kind != LeaseKind::Rate { self.share } else { Share::default() }
     }
 
+    /// The store call that writes `lease` to the bucket.
     pub fn install(&self, bucket: BucketId, lease: Lease) -> Install {
         let shape = if lease.is_standing() { self.shape.with_standing(lease.granted) } else { self.shape };
         Install { bucket, shape, initial: self.initial, lease, permits: self.permits }

@@ -1,4 +1,6 @@
-//! Walks over the pool's ledgers to find idle leases that must shrink, go back or be renewed.
+//! The *sweep*: a background scan of the pool's per-bucket ledgers, for idle leases that must shrink, be
+//! returned or be renewed. To *fit* a lease is to shrink it to a lowered limit. A *kept part* is what a
+//! region may go on using in a partition.
 //!
 //! | it finds | pace | the region then |
 //! | --- | --- | --- |
@@ -13,7 +15,8 @@
 //! | kept parts that their policy or demand wants larger or smaller | the same | renews them |
 //! | a sole region's leases that lack rate, or have too many tokens | the same | renews them |
 //!
-//! The bound depends on the first row: a lease stays at its old size until its region changes it.
+//! The global limit depends on the table's first line: a lease stays at its old size until its region changes
+//! it.
 
 use super::borrowed::Borrowed;
 use super::borrower::MaintenanceRequest;
@@ -30,23 +33,24 @@ use quorate_region::Region;
 use quorate_store::RegionStore;
 use quorate_usage::Leases as _;
 
-/// The ledgers that one step reads.
+/// The most ledgers that one step of the sweep reads.
 const PAGE: usize = 512;
 /// The sweep pauses while more proposals than this are in flight.
 const PROPOSALS_MAX: usize = 32;
-/// The time between two steps while nothing presses.
+/// The time between two steps of the sweep while nothing is urgent.
 const GAP_IDLE: Micros = Micros::seconds(1);
 /// The time between two steps while memory is short.
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
 /// The time between two steps while leases must shrink to a lowered limit.
 const GAP_FITTING: Micros = Micros::millis(10);
-/// Short of memory, a region returns the oldest one in this many leases, but none younger than
-/// [`RETURNED_AGE_MIN`].
+/// When memory is short, the sweep returns one in this many leases of each page, the oldest first.
 const RETURNED_ONE_IN: usize = 4;
+/// A lease that was requested within this time is not returned to save memory.
 const RETURNED_AGE_MIN: Micros = Micros::seconds(30);
 /// How long an idle lease of a long sliding window stays after the window has passed.
 const IDLE_AFTER_WINDOW: Micros = Micros::seconds(60);
 
+/// The progress of the background scan for idle leases.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
     /// The next step begins after this bucket.
@@ -57,25 +61,29 @@ pub(super) struct Sweep {
     version: u64,
     /// The policies whose leases must shrink. `None` once all leases fit `version`.
     fitting: Option<ShrunkPolicies>,
-    /// Set until a pass has looked for the windows and sliding limits that this version overdraws.
+    /// Set until a full scan has looked for quota windows and sliding limits in which regions hold more than
+    /// this policy version allows.
     seeks_overdrawn: bool,
-    /// [`Pool::customer_reductions`] when the last pass for overdrawn buckets began.
+    /// The count of changes that may have lowered a customer's limit ([`Pool::customer_reductions`]) when the
+    /// last scan for overdrawn buckets began.
     reductions: u64,
-    /// [`Cluster::returns`](quorate_pool::Cluster::returns) when the last pass for overdrawn buckets began.
+    /// How often a region had come back ([`Cluster::returns`](quorate_pool::Cluster::returns)) when the last
+    /// scan for overdrawn buckets began.
     region_returns: u64,
 }
 
-/// A change of policies that the region's leases must be fitted to.
+/// A change of policies that requires the region's leases to shrink.
 #[derive(Debug)]
 struct ShrunkPolicies {
     /// The sorted ids of the policies that have shrunk or gone.
     policies: Vec<u32>,
-    /// Leases requested until this Raft time were made for an earlier version. `None` if only customers have
-    /// changed or a region is back, which no acknowledgement waits for.
+    /// Leases requested up to this Raft time were sized for an earlier policy version. `None` if only
+    /// customers have changed or a region has come back: no acknowledgement waits for the sweep then.
     changed_at: Option<Micros>,
-    /// The region is leaving, so it must give up its kept parts: no later change would wait for it.
+    /// The region is leaving the cluster. It must give up the parts of leases that it keeps for a partition,
+    /// since no later change would wait for it.
     is_leaving: bool,
-    /// The current pass has found a lease that does not fit.
+    /// The current scan has found a lease that is still too large or outdated.
     has_found: bool,
 }
 
@@ -117,8 +125,8 @@ impl Sweep {
         let is_busy = borrowed.is_behind(now)
             || proposals > PROPOSALS_MAX
             || !memory::has_room_for_maintenance(core.demand());
-        // Until the region has named its dataset, the pool does not know which of its records the store
-        // holds.
+        // Until the region has reported the id of its store's data, the pool does not know which of its lease
+        // records the store holds.
         let Some((me, _)) = region.joined().filter(|(me, _)| pool.cluster().knows_dataset(*me) && !is_busy)
         else {
             self.next_at = now + GAP_SHORT_OF_MEMORY;
@@ -133,7 +141,7 @@ impl Sweep {
         }
     }
 
-    /// Starts a pass if the region has yet to acknowledge `version`, and that outdates leases.
+    /// Starts a scan if policy `version` requires leases to shrink, and the region has yet to acknowledge it.
     fn note_version(&mut self, pool: &Pool, me: RegionId, version: u64) {
         if version == self.version || version != pool.version() {
             return;
@@ -148,7 +156,7 @@ impl Sweep {
         let has_quotas =
             pool.policies().any(|view| view.policy.period().is_some() || view.policy.slides_over().is_some());
         let seeks_overdrawn = version > 1 && has_quotas && !planted(Bug::LoweringNotSearched);
-        // A pass for customers may have been under way, so it is repeated.
+        // A scan for customers' lowered limits may have been under way. This reset makes it run again.
         *self = Self { version, fitting, seeks_overdrawn, ..Self::default() };
     }
 
@@ -186,7 +194,8 @@ impl Sweep {
             page.into_iter().filter_map(|(b, lease)| Some((b, lease?))).collect();
         let (maintenance, gap) = if let Some(fitting) = &mut self.fitting {
             leases.retain(|(_, lease)| fitting.is_outdated(lease) && !planted(Bug::AckBeforeShrinking));
-            // No request can shrink the leases of an ended incarnation, so they must run out.
+            // Leases from before a gap in the region's liveness cannot be shrunk by any request, so they must
+            // run out.
             fitting.has_found |= !leases.is_empty() || pool.cluster().has_former_leases(me);
             if self.after.is_none() && !std::mem::take(&mut fitting.has_found) {
                 self.fitting = None;
@@ -194,7 +203,7 @@ impl Sweep {
             // Pause longer between passes, so that one pass's answers are in before the next.
             (MaintenanceRequest::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
         } else if is_short_of_memory {
-            // A customer's own lease goes only when it would anyway.
+            // A customer's own lease is returned only if it would be without the lack of memory too.
             leases.retain(|(bucket, lease)| {
                 pool.tenant(lease.policy, *bucket) != Tenant::Customer
                     || routine_maintenance(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
@@ -226,8 +235,9 @@ fn routine_maintenance(lease: &RateLease, raft_time: Micros) -> Option<Maintenan
 }
 
 impl ShrunkPolicies {
-    /// Whether a lease needs a request before the change is acknowledged. Even one that fits does: its stored
-    /// bucket may hold the tokens of a larger reserve, and would still hold them if that reserve came back.
+    /// Whether a lease must be requested anew before the change is acknowledged. That holds even for one that
+    /// is small enough: its stored bucket may hold the tokens of a larger reserve, and would still hold them
+    /// if that reserve came back.
     fn is_outdated(&self, lease: &RateLease) -> bool {
         if self.is_leaving && lease.has_wrong_kept_part {
             return true;

@@ -1,4 +1,6 @@
-//! The region that the lease loop works for: its log, store and limiter, and its id, session and epoch.
+//! The region that the lease loop works for: its Raft log, its store (Redis or memory), its limiter and its
+//! identity. A *session* is one daemon's unbroken use of the store. For each, the region joins the cluster
+//! and gets a new *epoch*, the number under which it leases.
 //!
 //! The loop's parts in `quorate_leases` and `quorate_usage` all read one [`Region`], and keep one [`pace`].
 
@@ -25,7 +27,7 @@ pub struct Region<L, S> {
     store: S,
     core: Arc<Core>,
     name: RegionName,
-    /// Set on a standby.
+    /// Set on a standby daemon that has taken the region over from its main daemon.
     takeover: Option<Takeover>,
     /// The Raft node id for which `id` was looked up.
     node: Option<u64>,
@@ -49,7 +51,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.pool.read()
     }
 
-    /// The Raft time at `now`, as far as the locked `pool` tells.
+    /// The Raft time at `now`, extrapolated from the last entry that the locked `pool` has applied.
     pub fn raft_time(&self, pool: &Pool, now: Micros) -> Micros {
         self.raft.applied_at().raft_time(pool, now)
     }
@@ -71,12 +73,12 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         &self.name
     }
 
-    /// The region's id in the pool, while it is a member.
+    /// The region's id in the pool, while it belongs to the cluster.
     pub fn id(&self) -> Option<RegionId> {
         self.id
     }
 
-    /// The id under which the daemon's wall clock counts.
+    /// The id under which the daemon reports its wall clock: the region's, or a standby's own.
     pub fn clock_id(&self) -> Option<RegionId> {
         self.id.map(|id| self.takeover.as_ref().map_or(id, Takeover::own_id))
     }
@@ -85,7 +87,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.session
     }
 
-    /// The region's epoch, once it has joined under its session.
+    /// The number under which the region leases, once it has joined under its current store session.
     pub fn epoch(&self) -> Option<u64> {
         self.epoch
     }
@@ -99,7 +101,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.takeover.is_some()
     }
 
-    /// Whether this is a standby whose takeover rests on the member's offer.
+    /// Whether this is a standby that may serve only while the main daemon's offer of its Redis data stands.
     pub fn is_on_offer(&self) -> bool {
         self.takeover.as_ref().is_some_and(Takeover::is_on_offer)
     }
@@ -109,8 +111,8 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         self.session.is_some() && self.store.session().borrow().session() == self.session
     }
 
-    /// Whether the store's dataset has started. Until then, replicas on a replaced server may use the
-    /// reserves.
+    /// Whether the region may already spend from the store's current data. New data starts after a delay,
+    /// during which replicas on a replaced Redis server may still use the reserves.
     pub fn has_dataset_started(&self) -> bool {
         self.store.dataset_origin().start <= self.store.now()
     }
@@ -126,11 +128,13 @@ impl<L: Log, S: RegionStore> Region<L, S> {
         }
     }
 
-    /// Whether the region may hold leases or allotments that stay, or its replicas rely on its liveness.
+    /// Whether the region must keep renewing its liveness, the common deadline of its leases. It must if it
+    /// may hold leases that last until then, or if its replicas rely on it.
     pub fn needs_liveness(&self) -> bool {
         let is_in_use = self.core.active().needs_liveness || self.is_on_offer();
         let pool = self.pool();
-        // Kept parts outlast the last token bucket, and only a live region can return them.
+        // The parts of leases kept for a partition outlast the removal of the last token bucket policy, and
+        // only a live region can return them.
         let must_return = || {
             pool.unacked(pool.version()).any(|late| Some(late) == self.id)
                 && !pool.outdated_policies().is_empty()

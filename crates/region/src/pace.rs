@@ -4,15 +4,15 @@ use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::LOOP_PAUSE_MAX;
 use std::time::Duration;
 
-/// The least time between rounds, so that concurrent demand shares a proposal.
+/// The least time between two batches of lease planning, so that concurrent demand shares a proposal.
 pub const ROUND_GAP: Micros = Micros::millis(10);
-/// The most buckets that one round considers or installs. The rest wait for the next round.
+/// The most buckets that one iteration of the lease loop plans or installs. The rest wait for the next.
 pub const ROUND_MAX: usize = 512;
 /// The most buckets per store call, because the store serves no requests during the call.
 pub const STORE_BATCH_MAX: usize = 64;
 /// The retry interval for an operation that has not taken effect.
 pub const RETRY_INTERVAL: Micros = LOOP_PAUSE_MAX;
-/// The retry interval for a failed prepare or install.
+/// The retry interval for a failed store call that shrinks or installs a lease.
 pub const RETRY_STORE: Micros = Micros::millis(20);
 /// The timeout of a proposal.
 pub const PROPOSE_WITHIN: Duration = Duration::from_secs(3);

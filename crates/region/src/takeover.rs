@@ -1,4 +1,5 @@
-//! How the lease loop differs on a standby that has taken a region over.
+//! How the lease loop differs on a *standby*: a daemon that has taken a region over from its *member*, the
+//! region's main daemon.
 //!
 //! - It uses no policies until it has applied its own join, which follows all that the member acknowledged.
 //! - It acknowledges nothing, so the member may return with whatever its own disk allows.
@@ -9,19 +10,22 @@ use quorate_pool::{MemberPhase, Pool, RegionId};
 use quorate_quota::amount::Micros;
 use quorate_store::Session;
 
-/// A standby gives up after this long without its session. A broken connection is usually replaced sooner.
+/// A standby ends its takeover after this long without a session with Redis. A broken connection is usually
+/// replaced sooner.
 const DETACHED_MAX: Micros = Micros::seconds(3);
 
-/// A standby's lease loop in place of its member's.
+/// The state of a standby that runs the lease loop in place of the region's main daemon.
 #[derive(Debug)]
 pub struct Takeover {
     /// The Raft node id of the region's member.
     member: u64,
-    /// The standby's own id, under which its wall clock counts.
+    /// The standby's own id, under which it reports its wall clock.
     own_id: RegionId,
-    /// The takeover rests on the member's [offer](quorate_pool::OfferDataset).
+    /// The takeover lasts only as long as the member's [offer](quorate_pool::OfferDataset) to go on with its
+    /// Redis data.
     on_offer: bool,
     session: Option<Session>,
+    /// When the standby was last seen to have a session with Redis.
     attached_at: Micros,
     has_joined: bool,
 }
@@ -52,7 +56,8 @@ impl Takeover {
         current: Option<Session>,
         now: Micros,
     ) -> Option<&'static str> {
-        // A removal completes by time, which does not make the loop read its membership again.
+        // A region's removal completes when a time has passed. No log entry then makes the loop read its
+        // membership again.
         let region = region.filter(|id| pool.member(*id).is_some_and(|m| m.phase != MemberPhase::Removed));
         let Some(region) = region else { return Some("the region or its standby has left the cluster") };
         let Some(current) = current else {

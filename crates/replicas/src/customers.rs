@@ -1,8 +1,10 @@
-//! How customers reach replicas, apart from the policies.
+//! How the registered customers get from the region's main daemon (the *member*) to its replicas, separately
+//! from the policies.
 //!
-//! The store holds the customers in pieces, and an [`PieceIndex`] with their digests. Each bulletin has the
-//! [`RecentChanges`], so a replica that keeps up reads nothing else. A replica that starts, has missed
-//! changes or has a new member reads the index, and then the pieces that it lacks.
+//! The store holds the customers in *pieces*, each for a range of ids, and a [`PieceIndex`] with their
+//! digests. The *bulletin*, the member's periodic message to its replicas, has the [`RecentChanges`]. So a
+//! replica that keeps up reads nothing else. A replica that starts, has missed changes or has a new member
+//! reads the index, and then the pieces that it lacks.
 
 mod reader;
 mod writer;
@@ -19,22 +21,22 @@ fn digest(piece: &[u8]) -> Digest {
     blake3::hash(piece).as_bytes().first_chunk().copied().unwrap_or_default()
 }
 
-/// Lists the pieces of the customers at one revision, by digest. It is written after those pieces.
+/// The digest of each stored piece of the customer table, at one revision. It is written after those pieces.
 #[derive(Debug, Serialize, Deserialize)]
 struct PieceIndex {
-    /// See [`RecentChanges::session`].
+    /// The nonce of the member's store session: see [`RecentChanges::session`].
     session: u64,
     outline: CustomersHeader,
     digests: Vec<Digest>,
 }
 
-/// The latest changes to the customers, as a bulletin carries them.
+/// The latest changes to the customers, as the member's periodic message to its replicas carries them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct RecentChanges {
-    /// The nonce of the member's session. After a restore, another session has other customers under the same
-    /// revisions.
+    /// The nonce of the member's store session. After a restore from a backup, a new session may have
+    /// different customers under the same revision numbers.
     session: u64,
-    /// The revision of this session's last index.
+    /// The customers' revision in the last [`PieceIndex`] that this session wrote.
     indexed: Option<u64>,
     /// The revision before the first of `changes`.
     since: u64,

@@ -1,10 +1,11 @@
-//! An edition: a member's active policies, in a form that its replicas can adopt.
+//! An *edition*: a numbered snapshot of the active policies, which the region's main daemon (the *member*)
+//! publishes in the store for its replicas to adopt.
 //!
-//! Only bounds on the clocks' offsets are known. Each conversion therefore moves the start of a refill later
-//! and a deadline earlier.
+//! Times are converted between the daemons' clocks and the store's, and only bounds on their offsets are
+//! known. Each conversion therefore moves the start of a refill later and a deadline earlier.
 //!
-//! Customers [travel apart](super::customers). An edition that an older release has left in the store has
-//! them all.
+//! Customers [travel separately](super::customers). But an edition that an older release has left in the
+//! store contains them all.
 
 use super::messages::{decode, encode, if_present};
 use quorate_limiter::Core;
@@ -26,33 +27,39 @@ const WITHOUT_CUSTOMERS: u8 = 2;
 /// One numbered set of policies, as the member publishes it in the store.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Edition {
-    /// The edition's number, by which the [`ReplicaGate`](quorate_store::link::ReplicaGate) admits it.
+    /// The edition's number. The store's [`ReplicaGate`](quorate_store::link::ReplicaGate) refuses calls made
+    /// under an edition that is too old.
     pub number: u64,
-    /// The fingerprint of the member's redaction. A replica that redacts differently would use other buckets.
+    /// A fingerprint of how the member redacts key values. A replica that redacts differently would use other
+    /// buckets.
     pub redaction: Option<u64>,
     version: u64,
     unmatched_allowed: bool,
     policies: Vec<PublishedPolicy>,
     #[serde(deserialize_with = "if_present")]
     customers: ActiveCustomers,
-    /// What has happened in each `split` quota's windows, by policy id.
+    /// For each `split` quota, by policy id: how earlier changes limit the region's share of running windows.
     #[serde(deserialize_with = "if_present")]
     pasts: BTreeMap<u32, PastWindows>,
     #[serde(deserialize_with = "if_present")]
     credits: KeptCredits,
     #[serde(deserialize_with = "if_present")]
     schedules: BTreeMap<u32, PublishedSchedule>,
+    /// Only one region of the cluster serves callers.
     #[serde(deserialize_with = "if_present")]
     is_sole: bool,
+    /// The former versions of each token bucket policy.
     #[serde(deserialize_with = "if_present")]
     histories: Histories,
+    /// The region is leaving the cluster. It charges nothing, since it could no longer report the usage.
     #[serde(deserialize_with = "if_present")]
     is_closed: bool,
+    /// The edition was encoded without its customers, so the replica must read them separately.
     #[serde(skip)]
     pub lacks_customers: bool,
 }
 
-/// The changes of customers since an edition that has them.
+/// The changes to customers since a set of policies was published with all customers included.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct LaterChanges {
     pub edition: u64,
@@ -62,7 +69,8 @@ pub(super) struct LaterChanges {
 }
 
 impl LaterChanges {
-    /// Applies the changes that `active` lacks, if it is of their edition. Returns whether there were any.
+    /// Applies the changes that `active` lacks, if its policies are the edition that they follow. Returns
+    /// whether there were any.
     pub fn apply_to(&self, active: &mut ActivePolicies) -> bool {
         let customer_map = &mut active.customers.customer_map;
         let known = customer_map
@@ -79,7 +87,8 @@ impl LaterChanges {
 #[derive(Debug, Serialize, Deserialize)]
 struct PublishedSchedule {
     schedule: Schedule,
-    /// Always empty. It keeps the layout that other releases read, and have left in Redis.
+    /// Always empty. It keeps the encoding compatible with other releases, and with what they have left in
+    /// Redis.
     unused: Option<(Micros, Share)>,
 }
 
@@ -94,8 +103,8 @@ struct PublishedPolicy {
     previous_share: Option<(Micros, Share)>,
     was_never_pooled: bool,
     initial: Option<InitialLevel>,
-    /// Always empty. Like `unused_flag`, it keeps the layout that other releases read, and have left in
-    /// Redis.
+    /// Always empty. Like `unused_flag`, it keeps the encoding compatible with other releases, and with what
+    /// they have left in Redis.
     unused: (Option<InitialLevel>, Vec<Micros>),
     permit_lifetime: Micros,
     unused_flag: bool,

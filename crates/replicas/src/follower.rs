@@ -1,4 +1,9 @@
-//! A replica's task: adopts what the member publishes, and reports its own status.
+//! The background task of a *replica*: a daemon that serves from its region's Redis, but takes no part in
+//! Raft. It adopts what the *member*, the region's main daemon, publishes there, and reports its own status.
+//!
+//! A *publication* has an *edition* (a numbered set of policies), a *bulletin* (state that changes often) and
+//! a *gate* (the editions that the store still accepts). A *dataset* is the store's data since it was last
+//! empty.
 
 use super::customers::{CustomersReader, RecentChanges};
 use super::edition::{Edition, LaterChanges};
@@ -27,15 +32,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A member that has not published for this long counts as away.
+/// A replica treats its region's main daemon as away once that has published nothing for this long.
 const AWAY_AFTER: Micros = Micros::seconds(3);
-/// How soon a replica that cannot serve reads the publication again. The pause doubles up to half a period.
+/// How soon a replica that cannot serve yet reads the member's publication again. The pause doubles up to
+/// half of `PUBLISH_PERIOD`.
 const RETRY_MIN: Micros = Micros::millis(10);
 /// How many of its busiest buckets a replica lists in a status.
 const HOT_BUCKETS_MAX: usize = 32;
 
-/// How long statuses must fail before Redis counts as refusing them. They fail briefly at each change of
-/// primary.
+/// How long sending statuses must fail before Redis counts as refusing them. Sending fails briefly at each
+/// change of Redis primary.
 const REFUSED_AFTER: Micros = Micros::seconds(2);
 
 const NO_MESSAGES: &str =
@@ -56,7 +62,8 @@ pub struct ReplicaIdentity {
     pub name: String,
 }
 
-/// Stands in for the lease loop on a replica.
+/// Runs on a replica in place of the lease loop: follows the member's policies, and sends it the replica's
+/// demand.
 #[derive(Debug)]
 pub struct Follower<S> {
     store: S,
@@ -72,24 +79,26 @@ pub struct Follower<S> {
 
 #[derive(Debug, Default)]
 struct FollowerState {
-    /// Which editions the store admits, as last read.
+    /// Which editions of the policies the store accepts calls under, as last read.
     gate: Option<ReplicaGate>,
-    /// The dataset of `gate`.
+    /// The id of the store's data from which `gate` was read.
     dataset_id: u64,
     /// The number of the edition that was read last.
     edition: u64,
     /// Why the edition that was read last is not in use.
     refusal: Option<&'static str>,
-    /// The first edition waits for the customers.
+    /// The replica cannot adopt its first policies yet, because it is still reading the customers.
     reads_customers: bool,
     admin_url: Option<String>,
-    /// The store accepted the last status. No other call of an idle replica shows that it refuses writes.
+    /// The store accepted the last status. On an idle replica, no other call would show that the store
+    /// refuses writes.
     has_sent: bool,
-    /// The dataset in which statuses fail, and since when.
+    /// The id of the store's data in which sending statuses fails, and since when it has failed.
     refused_since: Option<(u64, Micros)>,
-    /// The time of the last status, whether it said ready, and the requests decided until then.
+    /// When the last status was sent, whether it said that the replica is ready, and the requests allowed and
+    /// denied until then.
     status: Option<(Micros, bool, [u64; 2])>,
-    /// The new buckets in the last status.
+    /// How many new buckets the replica's callers brought, as reported in the last status.
     new_buckets: u64,
 }
 
@@ -112,14 +121,14 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    /// Lets the member watch this `liveness_socket`.
+    /// Lets a member on the same host learn through this `liveness_socket` when the replica ends.
     #[must_use]
     pub fn with_liveness_socket(mut self, liveness_socket: Arc<LivenessSocket>) -> Self {
         self.usage_watermark.liveness_socket = Some(liveness_socket);
         self
     }
 
-    /// Wraps a worker's connection for its limiter.
+    /// Wraps a worker's connection to the store, for use by that worker's limiter.
     pub fn store(&self, store: S) -> ReplicaStore<S> {
         let (accounts, pool) = (Arc::clone(&self.accounts), Arc::clone(&self.pool));
         ReplicaStore { store, accounts, pool, liveness_socket: self.usage_watermark.liveness_socket.clone() }
@@ -139,12 +148,13 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    /// Makes the replica look at the store now, for example because it has attached.
+    /// Makes the replica read the member's publication now, for example because it has just connected to the
+    /// store.
     pub fn wake(&self) {
         self.published.notify_one();
     }
 
-    /// Tells the member that this replica has stopped. Waits up to `within` for a store that is away.
+    /// Tells the member that this replica has stopped. Waits up to `within` for an unreachable store.
     pub async fn sign_off(&self, within: Duration) {
         self.usage_watermark.sign_off(&self.store, &self.core, within).await;
         self.send_status(true).await;
@@ -160,7 +170,8 @@ impl<S: ReplicaLink> Follower<S> {
         Some((self.store.shared_clock()?.now() - self.state().gate?.published_at).or_zero())
     }
 
-    /// What the replica lacks from its member. `None` if it can serve, provided that the store answers.
+    /// Why the replica cannot serve, in terms of what it lacks from its member. `None` if it can, provided
+    /// that the store answers.
     pub fn problem(&self) -> Option<String> {
         let (state, active) = (self.state(), self.core.active());
         let dataset_id = self.store.dataset().map(|dataset| dataset.id);
@@ -228,7 +239,7 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    /// Keeps handing the buckets that the replica has decided alone back to the pool.
+    /// Regularly reports to the pool what the replica has admitted without it, as during a partition.
     async fn hand_back(&self) -> Infallible {
         let store = self.store(self.store.clone());
         loop {
@@ -237,8 +248,8 @@ impl<S: ReplicaLink> Follower<S> {
         }
     }
 
-    /// Reads the member's last publication, and applies it. `customers` is set while customers travel apart
-    /// from the editions.
+    /// Reads the member's last publication, and applies it. `customers` is set while the member publishes the
+    /// customers separately from the policies.
     async fn read(&self, customers: &mut Option<CustomersReader>) -> Result<(), StoreError> {
         let dataset_id = self.store.dataset().ok_or(StoreError::Unavailable)?.id;
         let publication = self.store.read_publication().await?;
@@ -286,13 +297,15 @@ impl<S: ReplicaLink> Follower<S> {
         match reader.step(&self.store, &recent).await {
             Ok(true) => self.wake(),
             Ok(false) => {}
-            // The gate closes on the old edition, so a new one must not wait for the customers.
+            // The store will soon refuse the old policies, so adopting new ones must not wait for the
+            // customers.
             Err(error) => quorate_logging::debug!(%error, "the customers cannot be read"),
         }
     }
 
-    /// Activates an encoded edition. Returns its number and, if it cannot be used, why. `None` if it is newer
-    /// than the bulletin, and needs the customers of its own publication.
+    /// Activates an encoded edition of the policies. Returns its number and, if it cannot be used, why.
+    /// `None` if it is newer than the bulletin that was read, and needs customers that only its own
+    /// publication has.
     fn adopt(
         &self,
         edition: &[u8],
@@ -361,7 +374,7 @@ impl<S: ReplicaLink> Follower<S> {
     async fn send_status(&self, has_stopped: bool) {
         let Some(shared) = self.store.shared_clock() else { return };
         let Some(status) = self.status(has_stopped) else { return };
-        // The member counts the keys while it is there.
+        // The member normally counts the store's keys. While it is away, the replica does.
         if self.pool.member_is_away()
             && status.new_buckets > 0
             && let Ok((stored, _)) = self.store.contains(Vec::new()).await

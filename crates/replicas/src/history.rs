@@ -1,5 +1,6 @@
-//! A member's durable record that its region has replicas. After a loss of the store's data, nothing else
-//! tells it that they may still be spending.
+//! A record, on the disk of a region's main daemon (the *member*), of whether the region has *replicas*:
+//! further daemons that serve from the same Redis. After Redis loses its data, nothing else tells the member
+//! that they may still be spending.
 
 use quorate_store::link::OtherDaemons;
 use std::fs::File;
@@ -12,13 +13,15 @@ const PAST_TEXT: &str = "past\n";
 const PRESENT_TEXT: &str = "present\n";
 const STANDBY_TEXT: &str = "present\nstandby\n";
 
-/// Whether the member has ever admitted replicas.
+/// Whether the region has replicas now, had them once, or never had any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplicaHistory {
     #[default]
     Never,
-    /// The region had replicas. None can spend any more, but they may have spent the advances of quotas.
+    /// The region had replicas. None can spend any more, but they may have spent the tokens of `split` quotas
+    /// that were granted to them in advance.
     Past,
+    /// The region has replicas.
     Present,
     /// The region has replicas, and a standby that may keep them spending.
     Standby,
@@ -36,15 +39,15 @@ impl ReplicaHistory {
     }
 }
 
-/// Where the [`ReplicaHistory`] is kept.
+/// Durable storage for the [`ReplicaHistory`], which says whether the region has or had replicas.
 pub trait HistoryFile: Send + Sync + 'static {
     fn read(&self) -> ReplicaHistory;
 
-    /// Returns once the history would survive a power failure.
+    /// Saves whether the region has or had replicas. Returns once that would survive a power failure.
     fn write(&self, history: ReplicaHistory) -> impl Future<Output = io::Result<()>> + Send;
 }
 
-/// The history in a member's data folder.
+/// Keeps the [`ReplicaHistory`] in a file of the member's data folder.
 #[derive(Clone, Debug)]
 pub struct HistoryOnDisk(PathBuf);
 

@@ -1,4 +1,5 @@
-//! The member's task for its replicas. Without replicas it only looks for them, once a second.
+//! The *host*: the task by which a region's main daemon (the *member*) serves its replicas, the other daemons
+//! on the same Redis. Without replicas it only looks for them, once a second.
 
 use super::history::HistoryFile;
 use super::inbox;
@@ -16,12 +17,12 @@ use std::sync::Arc;
 /// A replica that is stopped together with its member reports that within this time.
 const STOPPING_WITHIN: Micros = Micros::millis(800);
 
-/// Publishes the member's edition, and passes its replicas' demand to the lease loop.
+/// Publishes the member's policies for its replicas, and passes their demand to the lease loop.
 pub struct Host<S, H>(Publisher<S, H>);
 
 impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
-    /// Call this before the lease loop runs or a request is decided: it tells the store, the limiter and the
-    /// accounts whether the region has had replicas.
+    /// Call this before the lease loop runs or a request is decided. It tells the store, the limiter and the
+    /// accounts of `split` quotas whether the region has had replicas.
     pub fn new(
         store: S,
         core: Arc<Core>,
@@ -32,12 +33,13 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
         Self(Publisher::new(store, core, accounts, history, config))
     }
 
+    /// The list of the region's live replicas.
     pub fn roster(&self) -> Arc<Roster> {
         Arc::clone(&self.0.roster)
     }
 
-    /// Publishes and serves the replicas until the future is dropped. They then go on under the last
-    /// publication.
+    /// Publishes for the replicas and answers them, until the future is dropped. They then go on serving
+    /// under the last publication.
     pub async fn run(self) -> Infallible {
         let mut publisher = self.0;
         let (store, core) = (publisher.store.clone(), Arc::clone(&publisher.core));
@@ -70,8 +72,8 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
     }
 }
 
-/// Tells a stopping member's lease loop whether the replicas have stopped too, unless some are about to. If
-/// they have, this never returns.
+/// Tells a stopping member's lease loop whether the replicas have stopped too. It does not answer yet while
+/// some are about to stop. If all have stopped, this never returns.
 async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFile>, asked_at: Micros) {
     let (store, roster) = (publisher.store.clone(), Arc::clone(&publisher.roster));
     let usage = Arc::clone(&publisher.config.usage);

@@ -1,5 +1,5 @@
-//! Reads the replicas' reports on the member. Their demand joins the member's own, so the lease loop sees one
-//! region.
+//! Runs on the region's main daemon (the *member*), and reads and answers the reports that its replicas send
+//! through Redis. Their demand is added to the member's own, so the lease loop sees one region.
 
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, ReplicaReport, decode, encode};
 use super::roster::{self, Roster};
@@ -29,16 +29,18 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-/// A replica's report is dropped if it is older than this. Its requests count as waiting for as long.
+/// A replica's report is dropped if it is older than this. The waiting requests that it mentions count as
+/// waiting for this long.
 const REPORT_LIFETIME: Micros = Micros::seconds(1);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
-/// The most replies and opened accounts on their way to the store. Replicas ask again for any that are
-/// dropped.
+/// The most writes for replicas that may be on their way to the store: replies, and opened accounts of
+/// `split` quotas. Replicas ask again for any that are dropped.
 const WRITES_MAX: usize = 4_096;
-/// The most corrected buckets of which a replica is told without asking.
+/// The most buckets, among those that an operator has corrected, whose level a replica is sent without
+/// asking.
 const CORRECTED_MAX: usize = 64;
 
-/// A replica's id and a bucket.
+/// A replica's id, and a bucket on which its requests wait for a lease.
 type Waiter = (u64, BucketId);
 
 /// The member's state while it reads and answers its replicas' reports.
@@ -48,14 +50,15 @@ struct Inbox<'a, S> {
     roster: &'a Roster,
     accounts: Option<&'a Accounts>,
     progress: &'a watch::Receiver<LoopProgress>,
-    /// Orders the tasks that wait for the region's join. `progress` would wake them in random order, and a
-    /// simulation's seed would not repeat.
+    /// Makes the tasks that wait for the region's join resume in a fixed order. `progress` would wake them in
+    /// random order, so a simulation would not be reproducible from its seed.
     join_queue: &'a Mutex<()>,
     /// Counts each replica's waiting requests in the member's demand, until the given time.
     waiting: BTreeMap<Waiter, (WaitGuard, Micros)>,
-    /// The waiters that have a future in `outcomes`.
+    /// The replicas and buckets for which `outcomes` already has a future that awaits the lease.
     watched: BTreeSet<Waiter>,
     outcomes: FuturesUnordered<BoxFuture<'a, (Waiter, u32, Option<LeaseOutcome>)>>,
+    /// The replies that have yet to be sent, by replica id.
     unsent: BTreeMap<u64, NewsBatch>,
     writes: FuturesUnordered<BoxFuture<'a, Result<(), StoreError>>>,
 }
@@ -149,7 +152,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             );
         }
         let Some(shared) = self.store.shared_clock() else { return };
-        // A backlog from the member's absence would look like a spike.
+        // Reports that piled up while the member was away would look like a spike.
         if shared.now() > report.sent_at + REPORT_LIFETIME {
             return;
         }
@@ -157,7 +160,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             self.roster.record(self.core, report.from, status);
             roster::add_outcomes(self.core, &report.outcomes);
             self.core.metrics().unmatched_requests.merge(report.unmatched);
-            // A request does not wait for the level of a short window, and its store shows no correction.
+            // Send corrected levels unasked: a request does not wait for the level of a short window, and the
+            // store does not show the correction.
             for (policy, bucket) in self.core.pool().corrected_short_windows(CORRECTED_MAX) {
                 self.reply((report.from, bucket), policy, None);
             }
@@ -166,7 +170,7 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             self.core.pauses().add(bucket, pause);
             self.core.demand().wake();
         }
-        // Before the demand, whose sample these counts divide.
+        // Add the counts by tenant before the total demand, whose sample they divide.
         for shares in &report.shares {
             self.add_shares(report.from, shares);
         }
@@ -179,12 +183,14 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
             if self.add_demand(report.from, (demand, name), shared).is_none() && demand.awaits_outcome {
                 self.reply((report.from, demand.bucket), demand.policy, Some(LeaseOutcome::Nothing));
             } else if demand.sample.denied.is_positive() {
-                // With a recent reach, the replica denies a tenant above its limit without a wait.
+                // If the replica knows what the region could still get, it denies a tenant above its limit
+                // without a wait.
                 self.reply((report.from, demand.bucket), demand.policy, None);
             }
         }
         let active = self.core.active();
-        // A replica would take the level of a pool that has just gone for spent tokens.
+        // Skip policies that have just lost their pool: a replica would read the missing level as spent
+        // tokens.
         let has_news =
             |id: &u32| active.policy(*id).is_none_or(|of| of.pooled || of.policy.window_period().is_some());
         for (policy, bucket) in report.inquiries.into_iter().filter(|(policy, _)| has_news(policy)) {
@@ -283,7 +289,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         {
             core.demand().flag(&demand);
         }
-        // A lease that came between the replica's attempt and its report is followed by no further install.
+        // If a lease came between the replica's attempt and its report, no further install will wake the
+        // requests, so answer now.
         let has_missed_lease = !is_later && known > level && known - policy.share.overdraft >= sample.queued;
         if reported.awaits_outcome && has_missed_lease {
             self.reply(waiter, policy.id, Some(LeaseOutcome::Installed));
@@ -316,8 +323,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         self.reply(waiter, policy, outcome);
     }
 
-    /// Queues news of a bucket for a replica: what the pool has, and the `outcome` of its waiting requests,
-    /// if any.
+    /// Queues a reply about a bucket for a replica: what the pool has, and whether a lease came for the
+    /// replica's waiting requests (`outcome`), if that is known.
     fn reply(&mut self, (replica, bucket): Waiter, policy: u32, outcome: Option<LeaseOutcome>) {
         let demand = self.core.demand().get(policy, &bucket);
         let window =
@@ -359,7 +366,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
         )
     }
 
-    /// Opens a `split` quota's account for the replicas, and writes the result to the store.
+    /// Opens the member's account of a `split` quota's window, so that replicas can spend from it, and writes
+    /// the result to the store.
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
         let time =
             (self.core.time().now()?, self.core.time().for_store(request.past.counted(request.window))?);
@@ -375,7 +383,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     }
 }
 
-/// Waits until the lease loop has installed a lease after the first `installs`, or has given up.
+/// Waits until the lease loop has installed another lease for the bucket, or has given up. `installs` is the
+/// bucket's count of installs so far.
 async fn outcome(demand: &Arc<BucketDemand>, installs: u64) -> LeaseOutcome {
     loop {
         let changed = demand.changed.notified();

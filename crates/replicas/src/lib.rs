@@ -1,4 +1,5 @@
-//! Several daemons in one region: stateless replicas serve callers from the buckets of the region's member.
+//! Several daemons in one region. The *member* is the main one: it votes in Raft and takes the region's
+//! leases. Stateless *replicas* serve callers from the same buckets in Redis.
 //!
 //! They communicate only in the store, through [`ReplicaLink`](quorate_store::link::ReplicaLink). A replica
 //! runs the same limiter as a member. This crate stands in for its lease loop:
@@ -11,9 +12,9 @@
 //! | each replica's status and traffic | `roster` | `follower` |
 //! | who may hold usage in memory | `unbilled` | `usage_watermark`, and on the same host `liveness_socket` |
 //!
-//! The bound rests on the store's [`ReplicaGate`](quorate_store::link::ReplicaGate), and on the member's
-//! `history`. The `messages` may be lost or late. A standby's `takeover_monitor` decides when it runs the
-//! member's side.
+//! The global limit rests on two things. The store's [`ReplicaGate`](quorate_store::link::ReplicaGate)
+//! refuses calls under outdated policies, and the member's `history` records on disk that replicas exist. The
+//! `messages` may be lost or late. A standby's `takeover_monitor` decides when it runs the member's side.
 
 mod customers;
 mod edition;

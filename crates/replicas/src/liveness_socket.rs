@@ -1,8 +1,9 @@
-//! Tells a member on the same Linux host that a replica has ended, and whether usage has ended with it.
+//! Tells the region's main daemon (the *member*), if it is on the same Linux host, that a replica has ended,
+//! and whether usage that was only in its memory was lost with it.
 //!
 //! The store cannot tell a replica that was killed from one that is cut off and goes on admitting. So each
-//! replica also listens on an abstract Unix socket. It writes there whether it may hold usage, before it
-//! admits a request without the store, and reads nothing. The kernel closes the socket when the process ends.
+//! replica also listens on an abstract Unix socket. Before it admits a request without the store, it writes
+//! there that it may hold usage. It reads nothing. The kernel closes the socket when the process ends.
 //!
 //! The socket's name comes from the replica's id:
 //!
@@ -25,13 +26,15 @@ use std::time::Duration;
 const RANDOM_BITS: u32 = 24;
 const HASH_BITS: u32 = 20;
 const HASH_MASK: u64 = (1 << HASH_BITS) - 1;
-/// A message is the replica's id, and a byte that is 1 while it may hold usage.
+/// The size of a message: the replica's id, and a byte that is 1 while it may hold usage that the store
+/// lacks.
 const MESSAGE_BYTES: usize = 9;
-/// The most watchers of one socket: enough for a member, a standby and their successors.
+/// The most daemons that may be connected to one replica's socket: enough for a member, a standby and their
+/// successors.
 const WATCHERS_MAX: usize = 8;
 /// The most connections that wait to be accepted.
 const QUEUE_MAX: i32 = 16;
-/// After a failed store call, the request's charge is in the replica's backlog within this time.
+/// After a failed store call, the request's charge is in the replica's in-memory backlog within this time.
 const DEFERRED_WITHIN: Micros = Micros::millis(500);
 
 fn hash(text: &str) -> u64 {
@@ -58,7 +61,7 @@ fn address(id: u64) -> io::Result<String> {
     }
 }
 
-/// A replica's socket, on which it tells its member whether it may hold usage.
+/// A replica's Unix socket, on which it tells its member whether it may hold usage that the store lacks.
 #[derive(Debug)]
 pub struct LivenessSocket {
     id: u64,
@@ -74,10 +77,12 @@ struct SocketState {
 }
 
 impl LivenessSocket {
-    /// Chooses an id for the replica at this `place`, and listens on that id's socket.
+    /// Chooses an id for the replica with this `place` (its host name and address), and listens on that id's
+    /// socket.
     #[must_use]
     pub fn new(place: &str) -> Self {
-        // Entries on the unbilled list count up from the id.
+        // Leave room above the id: the replica's entries on the list of replicas with unbilled usage count up
+        // from it.
         let own = (hash(place) << RANDOM_BITS) | rand::random_range(0..1_u64 << (RANDOM_BITS - 1));
         let on = |host: u64| (host << (HASH_BITS + RANDOM_BITS)) | own;
         let id = on(own_host().unwrap_or_else(|| rand::random::<u64>() & HASH_MASK));
@@ -95,16 +100,16 @@ impl LivenessSocket {
         self.id
     }
 
-    /// Tells watchers that the replica may hold usage. Call this when the store fails a request, before the
-    /// request is admitted.
+    /// Tells the connected daemons that the replica may hold usage that the store lacks. Call this when a
+    /// store call for a request fails, before the request is admitted.
     pub fn note_failure(&self) {
         let mut state = self.state();
         state.failed_at = clock::now();
         self.tell(&mut state, true);
     }
 
-    /// Tells watchers whether the replica may hold usage: if it `has_backlog`, or a store call has just
-    /// failed.
+    /// Tells the connected daemons whether the replica may hold usage that the store lacks. It may if it
+    /// `has_backlog`, or a store call has just failed.
     pub(super) fn update(&self, has_backlog: impl FnOnce() -> bool) {
         let mut state = self.state();
         let may_hold_usage = clock::now() < state.failed_at + DEFERRED_WITHIN || has_backlog();

@@ -1,5 +1,5 @@
-//! What a member and its replicas tell each other. Times are on the
-//! [`SharedClock`](quorate_store::link::SharedClock).
+//! The messages between a region's main daemon (the *member*) and its replicas, which travel through Redis.
+//! Times are on the [`SharedClock`](quorate_store::link::SharedClock).
 //!
 //! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
 //! other change needs a new [`FORMAT`].
@@ -46,50 +46,57 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
-/// The member's state that changes often, published about once a second. The policies are in the edition.
+/// The member's state that changes often, published for its replicas about once a second. The policies are
+/// published separately, as a numbered *edition*.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Bulletin {
-    /// The policy version of the newest edition.
+    /// The policy version that the member has published last.
     pub version: u64,
     pub admin_url: String,
     /// The cluster time, once the member knows it.
     pub time: Option<Anchors>,
+    /// The member's copy of the pool is stale.
     pub is_partitioned: bool,
     pub lease_latency: Micros,
+    /// How many live replicas the region has.
     pub replicas: u32,
     pub new_buckets: NewBuckets,
     pub debts: Vec<Debt>,
     #[serde(deserialize_with = "if_present")]
     pub quickest_lease: Micros,
-    /// Always empty. Like the unused flags, it keeps the layout that other releases read, and have left in
-    /// Redis.
+    /// Always empty. Like the unused flags, it keeps the encoding compatible with other releases, and with
+    /// what they have left in Redis.
     #[serde(deserialize_with = "if_present")]
     pub unused: Vec<Tokens>,
-    /// Filled only in a bulletin that an older release has left in Redis.
+    /// Changes to the customers in the older format. Filled only in a bulletin that an older release has left
+    /// in Redis.
     #[serde(deserialize_with = "if_present")]
     pub customers: LaterChanges,
     #[serde(deserialize_with = "if_present")]
     pub faults: KnownFaults,
     #[serde(deserialize_with = "if_present")]
     pub unused_flag: bool,
-    /// See [`LoopProgress::is_slow`](quorate_leases::LoopProgress::is_slow).
+    /// The Raft log answers too late: see [`LoopProgress::is_slow`](quorate_leases::LoopProgress::is_slow).
     #[serde(deserialize_with = "if_present")]
     pub is_slow: bool,
-    /// Set if the edition lacks the customers. It then takes the place of `customers`.
+    /// The latest changes to the customers. Set if the policies were published without the customers, and
+    /// then used in place of `customers`.
     #[serde(deserialize_with = "if_present")]
     pub recent_customers: Option<RecentChanges>,
     #[serde(deserialize_with = "if_present")]
     pub second_unused_flag: bool,
-    /// See [`Faults::lacks_memory`](quorate_limiter::faults::Faults::lacks_memory).
+    /// The member's memory for leases is full: see
+    /// [`Faults::lacks_memory`](quorate_limiter::faults::Faults::lacks_memory).
     #[serde(deserialize_with = "if_present")]
     pub lacks_memory: bool,
     /// See [`NewBucketLimit::room_in`](quorate_limiter::new_buckets::NewBucketLimit::room_in).
     #[serde(deserialize_with = "if_present")]
     pub room_in: Option<Micros>,
-    /// The pauses that are in force, without their values.
+    /// The buckets that callers have paused, without the key values of each pause.
     #[serde(deserialize_with = "if_present")]
     pub pauses: Pauses,
-    /// The log keeps estimates open.
+    /// The cluster's feature level lets the log track open estimates: costs that were charged in advance, and
+    /// are settled later.
     #[serde(deserialize_with = "if_present")]
     pub holds_estimates: bool,
 }
@@ -99,6 +106,7 @@ pub(super) struct Bulletin {
 pub(super) struct KnownFaults {
     pub is_cut_off: bool,
     pub losses: Losses,
+    /// The operators' orders to fail open.
     pub openings: FailOpens,
 }
 
@@ -120,8 +128,8 @@ pub(super) struct NewBuckets {
 }
 
 impl NewBuckets {
-    /// One daemon's part of the rate, if its callers brought `wanted` new buckets. Half of the rate is
-    /// divided equally, and half by demand.
+    /// One daemon's part of the allowed rate of new buckets, if its callers brought `wanted` of them. Half of
+    /// the rate is divided equally, and half by demand.
     pub fn share(&self, replicas: u32, wanted: u64) -> u32 {
         let rate = u64::from(self.per_second);
         let equal = rate / (u64::from(replicas) + 1);
@@ -131,7 +139,8 @@ impl NewBuckets {
     }
 }
 
-/// An [`UncoveredDebt`](quorate_pool::UncoveredDebt) at the time of the publication.
+/// Other regions' debt on one bucket (an [`UncoveredDebt`](quorate_pool::UncoveredDebt)), at the time of the
+/// publication.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Debt {
     pub bucket: BucketId,
@@ -148,7 +157,8 @@ pub(super) struct ReplicaReport {
     pub demand: Vec<Demand>,
     /// The buckets, each with its policy's id, whose level in the pool the replica asks for.
     pub inquiries: Vec<(u32, BucketId)>,
-    /// Requests that the member open the accounts of `split` quotas.
+    /// Asks the member to open its accounts of these `split` quotas' windows, so that the replica can spend
+    /// from them.
     pub open: Vec<OpenRequest>,
     pub status: Option<ReplicaStatus>,
     /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
@@ -160,10 +170,11 @@ pub(super) struct ReplicaReport {
     /// Each policy's decisions since the last status, by policy id.
     pub outcomes: Vec<(u32, Outcomes)>,
     pub unmatched: Vec<UnmatchedKind>,
-    /// The replica's state on the unbilled list. Sent with a status, while a policy has usage.
+    /// Whether the replica holds usage that the store lacks. Sent with a status, while any policy records
+    /// usage.
     pub usage: Option<UsageStatus>,
     pub shares: Vec<ShareReport>,
-    /// The new pauses that no bulletin has carried yet.
+    /// The buckets that callers have newly paused, and that the member has not published yet.
     pub pauses: Vec<(BucketId, Pause)>,
     /// Further details of `denials`.
     pub particulars: HandoverDetails,
@@ -175,10 +186,11 @@ pub(super) struct ReplicaReport {
 /// What a replica knows of usage that the log may lack.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct UsageStatus {
-    /// The replica's entry on the unbilled list.
+    /// The replica's id on the store's list of replicas that may hold unbilled usage.
     pub entry: u64,
+    /// The replica has charges in memory that the store has not taken yet.
     pub has_backlog: bool,
-    /// The last usage totals that the replica saw in a dataset that was just lost.
+    /// The last usage totals that the store answered to the replica, if the store has just lost its data.
     pub answers: Option<Answers>,
 }
 
@@ -191,10 +203,11 @@ pub(super) struct Demand {
     pub sample: DemandSample,
     /// The last level that the replica saw, and when.
     pub level: (Tokens, Micros),
-    /// Requests wait for a [`LeaseOutcome`].
+    /// The replica has requests that wait for a lease, so the member should reply with a [`LeaseOutcome`].
     pub awaits_outcome: bool,
 }
 
+/// A replica's periodic report on its health and traffic.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ReplicaStatus {
     pub name: String,
@@ -222,11 +235,11 @@ pub(super) struct NewsBatch {
     pub buckets: Vec<BucketNews>,
     /// For each of `buckets`: the tokens that the region could get from the pool and other regions.
     pub reaches: Vec<Option<Reach>>,
-    /// For each of `buckets`: the usage that the log has, apart from the count in the store.
+    /// For each of `buckets`: the usage that the log has, apart from what this region's store has counted.
     pub used_elsewhere: Vec<i64>,
-    /// The prospects for slots of those `buckets` that are sliding limits.
+    /// For those `buckets` that are sliding limits: when slots are expected to become available.
     pub prospects: Vec<(BucketId, SlotProspect)>,
-    /// The [`Reach::turn`] of each of `buckets`.
+    /// For each of `buckets`: the region's turn at holding the whole bucket, if any ([`Reach::turn`]).
     pub turns: Vec<Option<Turn>>,
     /// The [`Reach::details`] of each of `buckets`.
     pub details: Vec<ReachDetails>,
@@ -250,8 +263,8 @@ pub(super) struct NewsBatch {
     pub overloads: Vec<Overloads>,
 }
 
-/// The member's news of one bucket. [`BucketDemand`](quorate_limiter::demand::BucketDemand) explains the
-/// fields.
+/// The member's reply to a replica about one bucket. [`BucketDemand`](quorate_limiter::demand::BucketDemand)
+/// explains the fields.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct BucketNews {
     pub policy: u32,
@@ -263,7 +276,7 @@ pub(super) struct BucketNews {
     pub outcome: Option<LeaseOutcome>,
 }
 
-/// How the lease loop has answered waiting requests.
+/// Whether the member's lease loop has got a lease for a replica's waiting requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum LeaseOutcome {
     Installed,

@@ -1,11 +1,13 @@
-//! Publishes the member's edition and bulletin, and shuts older editions out.
+//! Publishes the state of the region's main daemon (the *member*) in Redis, for its replicas. An *edition* is
+//! a numbered set of policies, and the *bulletin* has the state that changes often. The store's *gate*
+//! refuses calls made under an edition that is too old.
 //!
 //! A change takes three steps. The store admits the new edition beside the old. Replicas get [`ADOPT_WITHIN`]
 //! to read it. Then the gate excludes the old edition, and the lease loop may acknowledge the change.
 //!
-//! Cluster time reaches replicas in the bulletin, and runs on there without a member. It may then be ahead of
-//! what the next member learns. Member and replicas remember that, so that a window which replicas have
-//! entered does not start again.
+//! Cluster time reaches replicas in the bulletin, and they keep it running while the member is away. It may
+//! then be ahead of the time that the next member learns. Member and replicas remember that, so that a quota
+//! window which replicas have entered does not start again.
 
 #[cfg(test)]
 mod tests;
@@ -36,16 +38,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// How long a replaced edition stays valid, so that replicas can read the new one. It exceeds
-/// [`PUBLISH_PERIOD`].
+/// How long the store still accepts calls under replaced policies, so that replicas can read the new ones. It
+/// exceeds [`PUBLISH_PERIOD`].
 const ADOPT_WITHIN: Micros = Micros::millis(2_000);
 /// A region that has had no replica for this long is treated as a single daemon again.
 const RETIRE_AFTER: Micros = Micros::seconds(600);
 /// Up to this many replicas are told of a change at once. More would hold Redis up by reading together.
 const NOTIFIED_MAX: usize = 32;
-/// The most debts in a bulletin. A replica that misses one spends only its region's own tokens and overdraft.
+/// The most debts of other regions in one bulletin. A replica that misses one still spends only its region's
+/// own tokens and overdraft.
 const DEBTS_MAX: usize = 1_024;
-/// New pauses cause a publication at most this often.
+/// Buckets that callers have newly paused cause an extra publication at most this often.
 const PAUSES_GAP: Micros = Micros::millis(250);
 
 /// The member's settings that concern its replicas.
@@ -57,7 +60,8 @@ pub struct HostConfig {
     pub new_buckets: NewBucketConfig,
     /// The lease loop's progress.
     pub progress: watch::Receiver<LoopProgress>,
-    /// See [`RegionStore::session`](quorate_store::RegionStore::session).
+    /// The state of the member's session with the store: see
+    /// [`RegionStore::session`](quorate_store::RegionStore::session).
     pub sessions: watch::Receiver<SessionState>,
     pub usage: Arc<ReplicaUsage>,
 }
@@ -69,7 +73,7 @@ pub(super) struct Publisher<S, H> {
     pub accounts: Option<Arc<Accounts>>,
     pub roster: Arc<Roster>,
     history: H,
-    /// The value last read from `history`, or written to it.
+    /// Whether the region has or had replicas, as last read from `history` or written to it.
     known_history: ReplicaHistory,
     pub config: HostConfig,
     /// The state of the last publication. `None` before the first one of a session.
@@ -82,10 +86,11 @@ pub(super) struct Publisher<S, H> {
     new_buckets: (u64, Micros),
 }
 
-/// The last publication in the store.
+/// What the member last published in the store for its replicas.
 struct LastPublication {
     session: Session,
-    /// The number of the oldest edition that the gate admits, if there is a gate.
+    /// The number of the oldest edition of the policies that the store accepts. `None` if nothing is
+    /// published.
     oldest: Option<u64>,
     newest: u64,
     /// The policies of the newest edition. `None` if another session wrote it, or a publication failed.
@@ -94,7 +99,7 @@ struct LastPublication {
     debt_changes: u64,
     pause_changes: u64,
     at: Micros,
-    /// Published editions, each with the time from which the gate excludes all older ones.
+    /// The published editions, each with the time from which the store must refuse all older ones.
     gate_moves: VecDeque<(Micros, u64, Enforced)>,
     /// Writes the customers to the store. `None` until the member may publish.
     customers: Option<CustomersWriter>,
@@ -126,7 +131,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         publisher
     }
 
-    /// Tells the store, the limiter and the accounts whether the region has, or has had, replicas.
+    /// Tells the store, the limiter and the accounts of `split` quotas whether the region has, or has had,
+    /// replicas.
     fn apply(&mut self, history: ReplicaHistory) {
         self.known_history = history;
         self.store.expect_daemons(history.other_daemons());
@@ -136,7 +142,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         }
     }
 
-    /// Returns once the region has replicas, and that is on disk.
+    /// Returns once the region has replicas, and that fact is saved on disk.
     pub async fn wait_for_replicas(&mut self) {
         let mut is_recorded = self.core.replicas().are_expected();
         let mut sessions = self.config.sessions.clone();
@@ -169,8 +175,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         }
     }
 
-    /// Notes on disk whether the region has a standby. The lease loop may offer the standby the data only
-    /// after that.
+    /// Saves on disk whether the region has a standby. Only after that may the lease loop allow the standby
+    /// to go on with the store's data.
     async fn follow_standby(&mut self) {
         let has_standby = self.config.progress.borrow().has_standby;
         let history =
@@ -215,8 +221,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         Ok(())
     }
 
-    /// Shuts out replicas that start before the next member, unless a standby may need them. Returns whether
-    /// it has.
+    /// Deletes the publication, so that no replica can start serving before the next member does. It stays if
+    /// a standby may need the replicas. Returns whether it was deleted.
     pub async fn withdraw(&mut self) -> bool {
         let session =
             self.config.sessions.borrow().session().filter(|_| self.known_history != ReplicaHistory::Standby);
@@ -228,8 +234,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         self.store.publish(session, None).await == Ok(true)
     }
 
-    /// Reads the publication that an earlier session has left in the store, and takes over its time and
-    /// faults.
+    /// Reads the publication that an earlier session has left in the store, and takes over its cluster time
+    /// and its orders to fail open.
     async fn read(&self, session: Session) -> Result<LastPublication, StoreError> {
         // Replicas must not find tokens in the store that the member has spent during an outage.
         self.core.repay_local_buckets(&self.store).await?;
@@ -257,8 +263,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         })
     }
 
-    /// Whether the member may replace the stored edition. A starting member may not until it has joined, or
-    /// its policies are at least as new.
+    /// Whether the member may replace the policies that are published in the store. A starting member may do
+    /// so once it has joined, or if its own policies are at least as new.
     fn may_publish(&mut self, active: &ActivePolicies, published: &LastPublication) -> bool {
         self.had_policies |= active.is_known();
         if !active.is_known() {
@@ -343,8 +349,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             )
             .await?;
 
-        // Until the dataset starts, replicas on a replaced server may use any edition. So may those on a
-        // shard that is away.
+        // Until the store's new data starts, replicas on a replaced Redis server may use any edition. So may
+        // those on an unreachable shard.
         let has_started = self.store.dataset().is_some_and(|d| now + d.clock_offset >= d.origin.start);
         if let Some((.., enforced)) = due_move.filter(|_| has_started && is_everywhere) {
             self.core.replicas().set_enforced(enforced);

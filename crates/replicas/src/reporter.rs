@@ -1,7 +1,8 @@
-//! Sends a replica's demand to the member, and wakes its waiting requests when the member answers.
+//! Sends a replica's demand to the region's main daemon (the *member*), which takes the leases. Wakes the
+//! replica's waiting requests when the member answers.
 //!
-//! A replica's buckets have no low-water mark, so every request flags an idle bucket. The reporter makes it
-//! idle again when the member answers, or when its requests have ceased.
+//! On a replica, any request *flags* an idle bucket for reporting, whatever its level. The reporter makes the
+//! bucket idle again when the member answers, or when its requests have ceased.
 
 use super::inbox::receive;
 use super::messages::{BucketNews, Demand, LeaseOutcome, NewsBatch, ReplicaReport, decode, encode};
@@ -21,14 +22,15 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// The least time between two reports of unmet demand: one round of the lease loop.
+/// The least time between two reports of unmet demand. It matches the gap between the member's batches of
+/// lease planning.
 const GAP_MIN: Micros = Micros::millis(10);
 /// While requests wait for the next report, the gap between reports is this many times shorter.
 const URGENT_DIVISOR: i64 = 5;
 /// The reporter asks again if the member's answer is this late.
 const ASK_AGAIN_AFTER: Micros = Micros::millis(200);
-/// After news of a failed lease request, the bucket counts as blocked for this long. A busy bucket gets newer
-/// news meanwhile.
+/// After the member reports that a lease request failed, the replica expects no lease for the bucket for this
+/// long. A busy bucket gets a newer reply meanwhile.
 const FAILURE_COUNTS_FOR: Micros = Micros::seconds(1);
 /// A bucket without requests for this long is dropped.
 const FORGET_AFTER: Micros = Micros::seconds(10);
@@ -66,7 +68,8 @@ struct ReportedBuckets {
     due: BTreeSet<BucketId>,
     /// Requests wait for the next report.
     is_urgent: bool,
-    /// A bucket is new, or was short of tokens that the pool has.
+    /// A bucket has not been reported yet, or lacked tokens that the pool has, so the next report goes out
+    /// sooner.
     is_short: bool,
     /// The policy version at the last check.
     version: u64,
@@ -246,6 +249,7 @@ impl ReportedBuckets {
         });
     }
 
+    /// Takes the demand of the due buckets for the next report.
     fn sample(&mut self, core: &Core, pool: &RemotePool, shared: SharedClock) -> Vec<Demand> {
         let (mut all, now) = (Vec::new(), clock::now());
         (self.is_urgent, self.is_short) = (false, false);

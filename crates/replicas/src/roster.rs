@@ -1,4 +1,5 @@
-//! The replicas that a member has heard lately, and their part of the region's traffic.
+//! The *roster*: the replicas from which the region's main daemon (the *member*) has recently had a status,
+//! and their part of the region's traffic.
 
 use super::messages::ReplicaStatus;
 use super::unbilled::UnbilledReplicas;
@@ -17,8 +18,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const SILENCE_MAX: Micros = Micros::seconds(5);
 /// The most listed replicas. Further ones still serve callers.
 const REPLICAS_MAX: usize = 10_000;
-/// A replica's traffic of one second enters the member's meter in this many parts, one per [`Roster::tick`].
-/// Added at once, it would count twice in some of the meter's readings and not at all in others.
+/// One second of a replica's traffic is added to the member's traffic meter in this many parts, one per
+/// [`Roster::tick`]. Added at once, it would count twice in some of the meter's readings and not at all in
+/// others.
 pub(super) const TICKS_PER_PERIOD: i64 = 10;
 
 /// A replica, as of its last status.
@@ -45,7 +47,8 @@ pub struct Roster {
 #[derive(Debug, Default)]
 struct RosterState {
     replicas: BTreeMap<u64, KnownReplica>,
-    /// The replicas' traffic readings, each with the number of its parts that the meter has had.
+    /// The replicas' traffic readings, each with the number of its parts that have been added to the member's
+    /// meter.
     traffic: Vec<(MeterReading, i64)>,
 }
 

@@ -1,4 +1,5 @@
-//! The store as a replica's limiter sees it: with the member's accounts in front of `split` quotas.
+//! The store as a replica's limiter sees it. A charge to a `split` quota first goes through the account of
+//! that quota, which the region's main daemon (the *member*) opens.
 
 use super::liveness_socket::LivenessSocket;
 use super::messages::decode;

@@ -1,8 +1,8 @@
-//! Decides when a standby takes its region over.
+//! Decides when a *standby* daemon takes its region over from the *member*, the region's main daemon.
 //!
-//! The store fences a member that was only slow. So a takeover is safe if the member can have no other store,
-//! or has [offered](quorate_pool::OfferDataset) this one's data. Otherwise it needs an operator's
-//! confirmation.
+//! The store refuses further writes from a member that was only slow. So a takeover is safe if the member can
+//! have no other store, or has [offered](quorate_pool::OfferDataset) the standby this store's data. Otherwise
+//! it needs an operator's confirmation.
 
 use super::history::{HistoryFile, ReplicaHistory};
 use quorate_pool::{MemberPhase, Pool};
@@ -10,8 +10,8 @@ use quorate_quota::amount::Micros;
 use quorate_store::link::FAILOVER_GRACE;
 use quorate_store::{SessionOwner, TAKEOVER_AFTER};
 
-/// If the standby could not read the store for longer than this, the store may have been down for the member
-/// too.
+/// If the standby could not read the store for longer than this, it restarts its count of the member's
+/// silence. The store may have been down for the member too.
 const POLL_GAP_MAX: Micros = Micros::seconds(2);
 
 /// What a standby should do. `node` is the Raft node id of the region's member.
@@ -21,7 +21,7 @@ pub enum StandbyAction {
     Wait,
     TakeOver {
         node: u64,
-        /// The store can fail over, so the takeover lasts only as long as the offer.
+        /// The store can fail over, so the takeover lasts only as long as the member's offer of its data.
         on_offer: bool,
     },
     /// Take over if an operator promises that the member has stopped.
@@ -30,7 +30,7 @@ pub enum StandbyAction {
     Unable(&'static str),
 }
 
-/// A standby's view of its member.
+/// Watches the member's heartbeat in the store, on behalf of a standby.
 #[derive(Debug)]
 pub struct TakeoverMonitor {
     polled_at: Micros,
@@ -46,8 +46,8 @@ impl TakeoverMonitor {
         Self { polled_at: now, watched_since: now, heard_at: now }
     }
 
-    /// Decides what to do after a successful reading of the store. `owner` is `None` if its data is not
-    /// valid.
+    /// Decides what the standby should do, after a successful reading of the store. `owner` describes the
+    /// daemon whose session the store has. It is `None` if the store's data is not valid.
     pub fn judge(
         &mut self,
         owner: Option<SessionOwner>,
@@ -84,7 +84,7 @@ impl TakeoverMonitor {
     }
 }
 
-/// A standby's replica history: it always presumes replicas, and stores nothing.
+/// A standby's record of whether the region has replicas: it always presumes so, and saves nothing.
 #[derive(Clone, Copy, Debug)]
 pub struct StandbyHistory;
 

@@ -1,9 +1,13 @@
-//! Finds replicas that may have gone with usage in their memory.
+//! Finds replicas that may have stopped with unbilled usage in their memory. This runs on the region's main
+//! daemon, the *member*.
 //!
-//! A replica has no disk for its backlog. So while a policy has usage, it writes a
-//! [watermark](super::usage_watermark) to the *unbilled list* in the store every second: the time at which
-//! its backlog was last empty. It signs off when it stops with an empty backlog. The member also remembers
-//! the replicas' statuses, since the store may lose the list.
+//! A replica has no disk for its *backlog*, the charges that Redis has not taken yet. So while a policy
+//! records usage, it writes a [watermark](super::usage_watermark) to its *entry* on the *unbilled list* in
+//! the store every second: the time at which its backlog was last empty. It *signs off* when it stops with an
+//! empty backlog. The member also remembers the replicas' statuses, since the store may lose the list.
+//!
+//! A *gap* is a record in the log that usage may be missing for some time. A replica's *fate* says whether it
+//! is silent, has ended with usage, or has delivered all of it.
 //!
 //! | the member finds that a replica | the log gets |
 //! | --- | --- |
@@ -26,13 +30,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::sleep;
 
 
-/// A replica whose watermark is this old is late, and keeps windows from becoming final.
+/// A replica counts as late once its backlog of charges was last seen empty this long ago. No window's usage
+/// becomes final meanwhile.
 const LATE_AFTER: Micros = Micros::seconds(3);
-/// How old a replica's watermark may get, while the store answers the member, before the log gets a gap.
+/// Once a replica's backlog of charges was last seen empty this long ago, the log records that usage may be
+/// missing. Only time in which the store answered the member counts.
 const ABSENT_AFTER: Micros = Micros::seconds(15);
 /// A replica that can charge the store sends a status within this time.
 const STATUS_WITHIN: Micros = Micros::seconds(5);
-/// The most replicas whose statuses are remembered. The unbilled list has the others.
+/// The most replicas whose last status the member remembers. The others are known only from the store's
+/// unbilled list.
 const HEARD_MAX: usize = 10_000;
 
 /// The member's view of which replicas may hold usage that the store lacks.
@@ -46,8 +53,9 @@ pub(super) struct UnbilledReplicas {
 /// A replica, as of its last status.
 #[derive(Debug)]
 struct LastStatus {
+    /// The replica's id on the store's list of replicas that may hold unbilled usage.
     entry: u64,
-    /// The id of the dataset that the replica used.
+    /// The id of the store's data that the replica used.
     data: u64,
     at: Micros,
     /// When the replica's backlog was last empty.
@@ -56,11 +64,12 @@ struct LastStatus {
     /// `None` while the replica may be running. Once it has ended: whether it may have held usage.
     end: Option<bool>,
     watcher: Option<SocketWatcher>,
-    /// The log has a gap for the replica's silence.
+    /// The log already records that usage may be missing because this replica went silent.
     is_in_log: bool,
 }
 
-/// The entries that are late, absent or signed off, by the unbilled list and the statuses at one time.
+/// The replicas that are late, absent or cleanly stopped at one time, by their ids on the unbilled list. It
+/// combines that list with their last statuses.
 struct UnbilledReading {
     late: BTreeSet<u64>,
     absent: BTreeSet<u64>,
@@ -90,7 +99,7 @@ impl UnbilledReplicas {
         if let Some(abandoned) = before.as_ref().filter(|before| before.entry != entry) {
             self.usage.report_fate(abandoned.entry, ReplicaFate::Ended);
         }
-        // A status may have waited for the member.
+        // A status may have waited in the store before the member read it.
         let at = clock::now() - (shared.now() - sent_at).or_zero();
         let empty_at = before.as_ref().filter(|_| has_backlog).map_or(at, |before| before.empty_at);
         let watcher = before.map_or_else(|| SocketWatcher::of(id), |before| before.watcher);
@@ -101,7 +110,8 @@ impl UnbilledReplicas {
         }
     }
 
-    /// Checks the unbilled list once a period and passes replicas' fates on, until the future is dropped.
+    /// Checks the unbilled list once a second, and reports to the log what became of late replicas, until the
+    /// future is dropped.
     pub(super) async fn run(&self, store: &impl ReplicaLink) -> Infallible {
         let (mut answers_since, mut judged) = (clock::now(), BTreeMap::new());
         loop {
@@ -129,7 +139,8 @@ impl UnbilledReplicas {
                     self.usage.report_fate(entry, fate);
                 }
             }
-            // The unbilled list keeps an entry until the log knows its fate, in case the member stops too.
+            // A replica stays on the unbilled list until the log knows what became of it, in case the member
+            // stops too.
             for entry in
                 judged.keys().copied().filter(|entry| self.usage.is_fate_reported(*entry)).collect::<Vec<_>>()
             {
@@ -142,8 +153,8 @@ impl UnbilledReplicas {
         }
     }
 
-    /// Forgets an entry whose fate the log knows, and returns whether it can leave the unbilled list. A
-    /// replica on this host is still watched until it ends.
+    /// Forgets the replica with this `entry`, once the log knows what became of it. Returns whether it can be
+    /// removed from the unbilled list. A replica on this host is still watched until it ends.
     fn forget(&self, entry: u64) -> bool {
         let mut all = self.heard();
         let Some((id, heard)) = all.iter_mut().find(|(_, heard)| heard.entry == entry) else { return true };
@@ -183,7 +194,8 @@ impl UnbilledReplicas {
         Ok(UnbilledReading { late, absent, signed_off })
     }
 
-    /// Returns the `listed` entries that have signed off. Their last statuses may have got lost.
+    /// Returns those `listed` replicas that have stopped with no unbilled usage, and marks them as ended.
+    /// Their last statuses may have got lost.
     fn note_signed_off(&self, listed: &[(u64, Micros)]) -> BTreeSet<u64> {
         let entries =
             BTreeSet::from_iter(listed.iter().filter(|(_, at)| *at == SIGNED_OFF).map(|(entry, _)| *entry));
@@ -193,7 +205,8 @@ impl UnbilledReplicas {
         entries
     }
 
-    /// The fate of each entry that the log should hear of. The store has been `answered_for` for this long.
+    /// What became of each replica that the log should hear of, by its id on the unbilled list.
+    /// `answered_for` is how long the store has been answering without a break.
     fn find_fates(&self, reading: &UnbilledReading, answered_for: Micros) -> BTreeMap<u64, ReplicaFate> {
         let (all, gaps_in_log, mut fates) = (self.heard(), self.usage.gaps_in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
@@ -240,7 +253,7 @@ impl UnbilledReplicas {
             && listed.iter().all(|(entry, _)| ended.contains(entry))
     }
 
-    /// Whether all these replicas have told of their usage.
+    /// Whether all these replicas have sent a status that says whether they hold unbilled usage.
     pub(super) fn knows_all(&self, ids: &[u64]) -> bool {
         let all = self.heard();
         ids.iter().all(|id| all.contains_key(id))

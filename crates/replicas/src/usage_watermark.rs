@@ -1,5 +1,6 @@
-//! A replica's side of the [unbilled list](super::unbilled): it writes its *watermark*, the time up to which
-//! the store has all its usage.
+//! A replica's side of the [unbilled list](super::unbilled), the store's list of replicas that may hold usage
+//! only in memory. The replica writes its *watermark* there: the time up to which the store has all its
+//! usage.
 
 use super::liveness_socket::LivenessSocket;
 use super::messages::{PUBLISH_PERIOD, UsageStatus};
@@ -18,20 +19,22 @@ use tokio::time::sleep;
 /// For this long after a loss of data, each status carries the last usage totals that the store answered.
 /// They are repeated because a status may get lost.
 const REPEATED_FOR: Micros = Micros::seconds(4);
-/// The most answers in a status, and how far they reach back.
+/// After a data loss, the most remembered usage totals that one status carries.
 const ANSWERS_MAX: usize = 8_192;
+/// After a data loss, a status carries the usage totals that the store answered within this time.
 const ANSWERS_SPAN: Micros = Micros::seconds(8);
 
-/// Keeps the replica's entry on the unbilled list up to date.
+/// Keeps telling the store up to which time it has all of this replica's usage.
 #[derive(Debug)]
 pub(super) struct UsageWatermark {
     id: u64,
     pub liveness_socket: Option<Arc<LivenessSocket>>,
-    /// The unbilled list may have the replica's entry.
+    /// The store's list of replicas with unbilled usage may include this replica.
     may_be_listed: AtomicBool,
     datasets: Mutex<Datasets>,
 }
 
+/// The ids of the store's current and previous data, by which the replica notices a data loss.
 #[derive(Debug, Default)]
 struct Datasets {
     present: Option<u64>,
@@ -44,8 +47,8 @@ impl UsageWatermark {
         Self { id, liveness_socket: None, may_be_listed: AtomicBool::new(false), datasets: Mutex::default() }
     }
 
-    /// The replica's entry on the unbilled list. It changes whenever the replica drops usage, so that the
-    /// member finds a gap for the old one.
+    /// The replica's id on the unbilled list. It changes whenever the replica has to drop usage. The member
+    /// then sees the old id go silent, and records that usage is missing.
     fn entry(&self, core: &Core) -> u64 {
         self.id.wrapping_add(core.gaps().found())
     }
@@ -84,8 +87,8 @@ impl UsageWatermark {
         }
     }
 
-    /// Marks the replica as stopped on the unbilled list, unless it still has a backlog. Waits up to `within`
-    /// for a store that is away.
+    /// Marks the replica as stopped on the unbilled list, unless it still has charges that the store lacks.
+    /// Waits up to `within` for an unreachable store.
     pub(super) async fn sign_off(&self, store: &impl ReplicaLink, core: &Core, within: Duration) {
         if core.has_backlog() {
             return;
@@ -110,7 +113,7 @@ impl UsageWatermark {
         })
     }
 
-    /// The last usage totals that a dataset answered, if the store has just lost it.
+    /// The last usage totals that the store answered to this replica, if the store has just lost its data.
     fn lost_answers(&self, store: &impl ReplicaLink) -> Option<Answers> {
         let (data, now) = (store.dataset()?.id, clock::now());
         let mut datasets = self.datasets.lock().unwrap_or_else(PoisonError::into_inner);

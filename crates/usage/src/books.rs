@@ -1,9 +1,10 @@
 //! Checks in the background that the *books* of each bucket with usage balance: what it has left and what it
-//! has used must add up to its limit. Has the pool correct those that do not. A *drift* is what a store's
-//! bucket lacks beyond its counted usage.
+//! has used must add up to its limit. Has the pool correct those that do not. A *drift* is the tokens that
+//! are missing from a bucket in the store although no usage was counted for them.
 //!
-//! The pool's [`Statement`] relies on each store's bucket and count agreeing. So every member walks over the
-//! rows of usage, and reads both in its own store.
+//! The pool's [`Statement`] of a bucket's balance assumes that, in each store, the bucket agrees with its
+//! usage count. So every region goes through the usage rows (one per bucket and window), and reads both in
+//! its own store.
 //!
 //! | it finds, twice and without a charge in between | the region then |
 //! | --- | --- |
@@ -11,7 +12,8 @@
 //! | a drift that the pool does not know | states it |
 //! | a difference that the usage proves | has the pool mend it, if the region leads |
 //!
-//! A difference that remains is withheld, and goes into the metrics at the end of each pass.
+//! A difference that remains counts as spent, and goes into the metrics at the end of each pass over the
+//! rows.
 
 mod reading;
 
@@ -30,41 +32,44 @@ use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::BTreeMap;
 
 
-/// The most rows of usage that one step reads, and the most suspect buckets.
+/// The most usage rows that one step reads, and the most buckets that it reads again because of a suspected
+/// mismatch.
 const PAGE: usize = 256;
 const STEP_GAP: Micros = Micros::millis(200);
-/// The least time from the start of one pass to the next.
+/// The least time from the start of one pass over all usage rows to the start of the next.
 const PASS_GAP: Micros = Micros::seconds(5);
-/// The time between two readings of a suspect bucket. A request that spans shards charges its bucket before
-/// its count, and has done both within this time.
+/// The time between two readings of a bucket with a suspected mismatch. A request that spans shards charges
+/// its bucket before its usage count, and has done both within this time.
 const REREAD_AFTER: Micros = Micros::seconds(2);
 /// How long a corrected bucket is still checked, since a late refund or a resent call may yet change it.
 const WATCHED_FOR: Micros = Micros::seconds(70);
 const SUSPECTS_MAX: usize = 16_384;
-/// The most policies that get series in the metrics of unbalanced books.
+/// The most policies that get their own series in the metrics of buckets whose balance and usage disagree.
 const SERIES_MAX: usize = 100;
 
-/// Compares the store's buckets with the pool's statements, a page at a time.
+/// Checks that each bucket's tokens in the store agree with its usage and with the pool, a page of buckets at
+/// a time.
 #[derive(Debug, Default)]
 pub(super) struct Reconciler {
     next_at: Micros,
     pass: BooksPass,
-    /// The bucket after which [`Self::return_for_credit`] continues.
+    /// Where [`Self::return_for_credit`] continues its scan of what credit has paid in a quota's place.
     advances_after: Option<BucketId>,
     suspects: BTreeMap<BucketId, Suspect>,
 }
 
-/// One walk over all rows of usage.
+/// One pass over all usage rows, to find buckets whose balance and usage disagree.
 #[derive(Debug, Default)]
 struct BooksPass {
     began: Option<Micros>,
     /// The last bucket that the pass has read. `None` between passes.
     after: Option<BucketId>,
-    /// By policy id: how many buckets have a difference, and what they lack together.
+    /// By policy id: how many buckets' balance and usage do not add up to the limit, and how many tokens they
+    /// lack in all.
     unbalanced: BTreeMap<u32, (u64, Tokens)>,
 }
 
-/// A bucket whose books may not balance, and which is to be read again.
+/// A bucket whose balance and usage may disagree, and which is to be read again.
 #[derive(Clone, Copy, Debug)]
 struct Suspect {
     policy: u32,
@@ -79,13 +84,15 @@ struct Suspect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct BooksMismatch {
     reading: StoreBalance,
-    /// The region's allotment as the pool counts it.
+    /// The tokens that the pool records as allotted to this region.
     on_record: Tokens,
     /// The store has more tokens than the record shows: a crash has kept the region from reporting a refund.
     has_unreported_refund: bool,
-    /// The drift that the region last reported to the pool.
+    /// The tokens missing from the bucket without counted usage, as the region last reported them to the
+    /// pool.
     stated_drift: Tokens,
-    /// The difference in the bucket's statement. Zero unless this region may have the pool correct it now.
+    /// By how much the bucket's balance and usage miss its limit. Zero unless this region may have the pool
+    /// correct that now.
     difference: Tokens,
 }
 
@@ -111,7 +118,8 @@ impl Reconciler {
         let ((me, _), dataset_id) = (region.joined()?, region.session()?.dataset_id);
         let (gaps, due) = {
             let pool = region.pool();
-            // Until the region has described its data, the pool does not know which reserves it has.
+            // Until the region has reported which windows its store lost, the pool does not know which
+            // reserves it has.
             let gaps = pool.cluster().gaps_of(me, dataset_id)?;
             (region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
             self.return_for_credit(region, (&pool, me), leases, now);
@@ -148,8 +156,9 @@ impl Reconciler {
         (!buckets.is_empty()).then(|| Op::Reconcile(Box::new(Reconcile { region: me, dataset_id, buckets })))
     }
 
-    /// Schedules the return of quotas' tokens that the pool needs to repay credit. The log announces these
-    /// too, but a daemon that has restarted since has missed that.
+    /// Makes the region return quota tokens that the pool needs, to repay prepaid credit that was charged in
+    /// the quota's place. The log announces these returns too, but a daemon that has restarted since has
+    /// missed that.
     fn return_for_credit(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -197,15 +206,15 @@ impl Reconciler {
             suspect.due = now + REREAD_AFTER;
         }
         let is_confirmed = suspect.seen.replace(mismatch) == Some(mismatch);
-        // Watch only these for longer: a busy bucket's allotment is often just in flight, and can wait for
-        // the next pass.
+        // Watch only these mismatches for longer. A busy bucket's allotment is often just in flight, and can
+        // wait for the next pass.
         if is_confirmed || mismatch.stated_drift != reading.drift || is_due {
             suspect.until = now + WATCHED_FOR;
         }
         is_confirmed.then(|| suspect.seen.take()).flatten()
     }
 
-    /// The statements of the buckets to read now.
+    /// The pool's balance statements of the buckets to read from the store now.
     fn due(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -291,7 +300,7 @@ fn log_correction(
     );
 }
 
-/// Sets the metrics of unbalanced books, by policy.
+/// Sets the metrics of buckets whose balance and usage disagree, by policy.
 fn publish_metrics(
     region: &Region<impl Log, impl RegionStore>,
     pool: &Pool,

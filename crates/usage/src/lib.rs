@@ -1,7 +1,8 @@
-//! A member's accounting: reports the usage that its store has counted, and checks that the books balance.
+//! A region's usage accounting: reports the usage that its store has counted to the Raft log, and checks the
+//! *books*, that each bucket's balance and usage add up to its limit.
 //!
 //! It has no task of its own. The lease loop owns an [`Accounting`], and calls [`Accounting::step`] after
-//! every event. In return the loop offers its [`Leases`].
+//! every event. The accounting calls back into the loop through [`Leases`].
 //!
 //! | file | job |
 //! | --- | --- |
@@ -35,7 +36,7 @@ use reports::GapReports;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What the check of the books needs of the lease loop.
+/// What the check of buckets against their usage needs of the lease loop.
 pub trait Leases {
     /// Whether the loop is overloaded, so that background work should wait.
     fn is_behind(&self, now: Micros) -> bool;
@@ -44,7 +45,8 @@ pub trait Leases {
     fn renew(&mut self, demand: Arc<BucketDemand>, now: Micros);
 }
 
-/// One region's reports of usage and of its gaps, and the check of its books.
+/// One region's usage accounting: its reports of usage, its reports of times for which usage may be missing,
+/// and the check of its buckets against their usage.
 #[derive(Default)]
 pub struct Accounting {
     pub reports: UsageReports,
@@ -74,13 +76,14 @@ impl Accounting {
         }
     }
 
-    /// The handle through which the replicas' host tells of their usage.
+    /// The handle through which the task that serves the region's replicas reports on their usage.
     #[must_use]
     pub fn replica_usage(&self) -> Arc<ReplicaUsage> {
         Arc::clone(&self.gaps.replicas)
     }
 
-    /// Whether the log has all usage of a region that leaves, or a gap for it, and no more can come.
+    /// Whether a region that is leaving has reported all its usage to the log, or reported it as missing, and
+    /// no more can come.
     pub async fn has_reported_all(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -89,8 +92,8 @@ impl Accounting {
         self.gaps.has_reported_all(region, &self.reports, now).await
     }
 
-    /// Sends the last reports of a daemon that serves no more callers. Those of gaps go first, and those of
-    /// usage get the `time_left` after that.
+    /// Sends the last reports of a daemon that serves no more callers. Reports of missing usage go first, and
+    /// reports of usage get the `time_left` after that.
     pub async fn finish(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,

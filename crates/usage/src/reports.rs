@@ -1,5 +1,9 @@
-//! Reports the region's usage to the log. The store keeps a *count* for each bucket, and a report carries the
-//! totals of those that have changed. One report is in flight at a time.
+//! Reports the region's usage, for billing, to the Raft log. The store keeps a usage *count* for each bucket,
+//! and a report carries the totals of those that have changed. One report is in flight at a time.
+//!
+//! While reports lag, unreported counts are saved on disk as *copies*. A *dataset* is the store's data since
+//! it was last empty, a *gap* is a time for which usage may be missing, and a window is *final* once no more
+//! usage can come for it.
 //!
 //! The store is called in the background, so that no lease waits for it. There is one such call at a time,
 //! so each reads later totals than the one before.
@@ -46,12 +50,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 
-/// The longest that a report waits for the copies on disk to record it. After a crash, the copies are usable
-/// only if they know of every report that was sent.
+/// The longest that a usage report waits until it is recorded in the on-disk copies of unreported counts.
+/// After a crash, those copies are usable only if they know of every report that was sent.
 const DISK_WAIT_MAX: Micros = Micros::millis(250);
-/// The copies of unreported counts may take half as much memory as the ledgers, and at least this.
+/// The copies of unreported usage counts may take half as much memory as the pool's ledgers, and at least
+/// this many bytes.
 const COPY_BYTES_MIN: usize = 32 << 20;
-/// The time between reading two pages of counts for the copies, if the store cannot mark them as copied.
+/// The time between reading two pages of unreported usage counts to copy them to disk, if the store cannot
+/// mark them as copied.
 const PAGE_GAP: Micros = Micros::millis(100);
 /// How long after a window's end its usage may still come, given requests in flight and the error of cluster
 /// time.
@@ -61,14 +67,14 @@ const REQUEST_MAX: Micros = Micros::seconds(2);
 /// For this long after an outage of the store, the region's daemons may still charge what they admitted
 /// during it.
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
-/// After even the shortest outage, daemons take this long to charge their backlogs and move any excess to
-/// credit.
+/// After even the shortest outage of the store, daemons may take this long to charge what they admitted
+/// meanwhile, and to charge any use beyond a quota to prepaid credit.
 const EXCESS_WITHIN: Micros = Micros::seconds(5);
 
 /// The least time that a stopping daemon has for its last reports.
 const LAST_REPORTS_MIN: Duration = Duration::from_secs(2);
 
-/// A report's epoch and number.
+/// Identifies a usage report: the region's epoch, and the report's sequence number in it.
 type ReportId = (u64, u64);
 
 /// Moves the counts of usage from the region's store to the log.
@@ -81,6 +87,7 @@ pub struct UsageReports {
     call: JoinSet<Result<StoreCallResult, StoreError>>,
     /// The result of the last call to the store, until the next step handles it.
     call_result: Option<StoreCallResult>,
+    /// A report that is built, and waits for the disk before it is proposed.
     unsent: Option<UnsentReport>,
     /// When the store last answered a read of counts.
     store_answered: LastOccurrence,
@@ -88,7 +95,8 @@ pub struct UsageReports {
     store_resumed: LastOccurrence,
     /// When requests may last have been admitted without the store.
     last_outage: LastOccurrence,
-    /// The store's [generation](RegionStore::generation) at the last check.
+    /// The store's [generation](RegionStore::generation) at the last check. A change shows that the store was
+    /// away.
     generation: Option<u64>,
     /// The last report, until the pool has applied it.
     sent: Option<SentUsage>,
@@ -100,17 +108,20 @@ pub struct UsageReports {
     ended: EndedKeys,
     eraser: Eraser,
     bookings: estimates::EstimateBookings,
-    /// For the report that is being made: see [`quorate_pool::EstimateReport::heard_until`].
+    /// The cluster time up to which callers' reports of actual costs have all been read, for the report that
+    /// is being made: see [`quorate_pool::EstimateReport::heard_until`].
     heard_until: Option<Micros>,
     recount: Recount,
     /// Tells the next daemon whether this one has reported all usage.
     pub stop_note: Arc<StopNote>,
-    /// Usage of past windows may still come, so none must become final.
+    /// Usage of past windows may still come, so no window's usage may be declared final yet.
     holds_windows_open: bool,
     /// No replica can charge the store before the next daemon.
     are_replicas_gone: bool,
+    /// The buckets, each with its policy's id, that were also used before a data loss, and so should be
+    /// checked against their usage.
     settled_after_loss: Vec<(u32, BucketId)>,
-    /// [`Usage::dropped`] at the last check.
+    /// How much usage the pool's table had dropped ([`Usage::dropped`]) at the last check.
     dropped_seen: Option<u64>,
 }
 
@@ -124,8 +135,8 @@ struct SentUsage {
     sent_at: Micros,
 }
 
-/// A report that waits until the copies on disk include the `change` with this number, but no longer than
-/// `until`.
+/// A usage report that is held back until change number `change` of the copies of unreported counts is on
+/// disk, but no longer than `until`.
 #[derive(Debug)]
 struct UnsentReport {
     report: Vec<Op>,
@@ -133,12 +144,13 @@ struct UnsentReport {
     until: Micros,
 }
 
-/// The dataset whose counts a report of usage carries.
+/// Where the counts in a usage report come from: the store's current data, or data that it has lost.
 #[derive(Clone, Copy, Debug)]
 enum ReportedDataset {
-    /// The store's current dataset. The report may also cover the gaps up to the number `gap`.
+    /// The store's current data. With `gap`, the report also announces the region's losses of usage up to
+    /// that number.
     Store { dataset_id: u64, gap: Option<u64> },
-    /// A lost dataset with this id, whose counts come from the member's copy.
+    /// Data with this id that the store has lost. The counts come from this daemon's copy.
     LostDataset(u64),
 }
 
@@ -151,14 +163,16 @@ enum StoreCallResult {
         epoch: u64,
         cluster_time: Micros,
     },
-    /// The store has read counts for the copy, after the report `last_read`. Unless it `has_marked` them as
-    /// copied, it lists them again.
+    /// The store has read counts to copy to disk, after the report `last_read`. Unless it `has_marked` them
+    /// as copied, it lists them again.
     Copied {
         read: UsageReading,
         last_read: ReportId,
         has_marked: bool,
     },
+    /// The store has marked a report's counts as reported.
     Confirmed,
+    /// The store has deleted a page of the keys of windows whose usage is final.
     Dropped(EndedWindowsPass),
 }
 
@@ -171,12 +185,13 @@ struct UsageReading {
 }
 
 impl UsageReports {
-    /// Keeps in this folder what the log cannot take yet.
+    /// Saves in this folder the usage counts that the log cannot take yet.
     pub fn use_data_dir(&mut self, data_dir: &Path) {
         self.copies = UnreportedCopies::open(data_dir);
     }
 
-    /// Reports the remaining usage as the daemon stops. If the log then has all of it, the stop note says so.
+    /// Reports the remaining usage as the daemon stops. If the log then has all of it, that is noted for the
+    /// next daemon.
     pub(super) async fn finish(&mut self, region: &Region<impl Log, impl RegionStore>, within: Duration) {
         let reported = match region.session() {
             Some(_) => timeout(within.max(LAST_REPORTS_MIN), self.report_rest(region)).await.ok().flatten(),
@@ -235,7 +250,8 @@ impl UsageReports {
     /// When the next step is due, if no event prompts it sooner.
     #[must_use]
     pub fn next_at(&self, now: Micros) -> Micros {
-        // No event tells of the disk's progress, or that the local pool has a report.
+        // No event signals that the disk has been written, or that the local pool has applied a report, so
+        // poll.
         let expects = |sent: &SentUsage| self.pace.has_more() && now < sent.sent_at + REPORT_GAP;
         if self.unsent.is_some() || self.sent.as_ref().is_some_and(expects) {
             return now;
@@ -245,8 +261,8 @@ impl UsageReports {
         times.filter(|at| *at > now).min().unwrap_or(Micros::MAX)
     }
 
-    /// Shows the limiter what the pool has, begins the next call to the store, and returns a report that is
-    /// ready.
+    /// Gives the limiter the pool's usage, begins the next call to the store, and returns a usage report if
+    /// one is ready.
     pub(super) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -374,8 +390,8 @@ impl UsageReports {
         }
     }
 
-    /// Makes a report of the counts that the store returned at this `cluster_time`, unless it would have no
-    /// news.
+    /// Makes a report of the counts that the store returned at this `cluster_time`, unless it would tell the
+    /// pool nothing new.
     fn report_read(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -390,7 +406,7 @@ impl UsageReports {
         if !is_partial {
             self.note_answer(now);
         }
-        // The cluster time before which the report has all that was spent under these policies.
+        // The cluster time up to which the report has all usage of the selected policies.
         let spent_until = |is_selected: fn(&Policy) -> bool| {
             (is_whole && !self.awaits_deferred(core, is_selected, now)).then_some(cluster_time - backlog)
         };
@@ -424,8 +440,8 @@ impl UsageReports {
         }
     }
 
-    /// Prepares a report of these `counts`, with which the region's usage is complete `until` that cluster
-    /// time.
+    /// Prepares a report of these `counts`. With it, the log has all of the region's usage up to the cluster
+    /// time `until`.
     fn report(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -448,7 +464,8 @@ impl UsageReports {
         self.sent = Some(SentUsage { id: (epoch, seq), dataset, counts, read_at, sent_at: now });
     }
 
-    /// Records a `report` of these `counts` in the copies, and holds it back until the disk has that change.
+    /// Records a `report` of these `counts` in the on-disk copies of unreported counts, and holds the report
+    /// back until that is written.
     fn hold_until_on_disk(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -481,7 +498,8 @@ impl UsageReports {
         Some(self.unsent.take_if(|unsent| unsent.change <= written || unsent.until <= now)?.report)
     }
 
-    /// Takes the buckets, each with its policy's id, that settling a lost receipt may have changed.
+    /// Takes the buckets, each with its policy's id, whose balance may be wrong because a charge from before
+    /// a data loss was settled after it.
     pub(super) fn take_settled_after_loss(&mut self) -> Vec<(u32, BucketId)> {
         std::mem::take(&mut self.settled_after_loss)
     }
@@ -511,8 +529,8 @@ impl UsageReports {
         }
     }
 
-    /// Reads the next unreported counts for the copy, in the background. `last_read` is the latest report so
-    /// far.
+    /// Reads the next unreported counts from the store in the background, to copy them to disk. `last_read`
+    /// is the latest report so far.
     fn copy(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -542,7 +560,7 @@ impl UsageReports {
         });
     }
 
-    /// Whether the copies may take more memory.
+    /// Whether the copies of unreported counts may take more memory.
     fn has_room(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
         self.copies.bytes() < (region.core().ledger_bytes_max() / 2).max(COPY_BYTES_MIN)
     }
@@ -557,7 +575,8 @@ impl UsageReports {
         let is_short = region.core().new_buckets().is_half_full();
         let step = {
             let pool = region.pool();
-            // Until the recount is done, the counts have what the restored pool lacks.
+            // After a restore from a backup, keep the counts until they have been reported again: they have
+            // what the restored pool lacks.
             let is_whole = !pool.awaits_recount(source.0);
             is_whole.then(|| self.ended.step(pool.usage(), source, is_short, now)).flatten()
         };
@@ -583,8 +602,8 @@ impl UsageReports {
         }
     }
 
-    /// Whether prepaid credit may yet be charged for requests that passed while the store was away, either
-    /// directly or for what they used beyond their plan.
+    /// Whether prepaid credit may yet be charged for requests that were admitted while the store was
+    /// unreachable. It may be charged directly, or for what they used beyond their quota.
     fn awaits_excess(&self, core: &Core, now: Micros) -> bool {
         let within = if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { EXCESS_WITHIN };
         let may_pass = |policy: &Policy| {
@@ -594,7 +613,8 @@ impl UsageReports {
         self.last_outage.is_within(within, now) && core.active().policies().any(|of| may_pass(&of.policy))
     }
 
-    /// Whether past usage of the policies that `is_selected` selects may still be on its way to the store.
+    /// Whether usage that was admitted during an outage may still be on its way to the store, for any policy
+    /// that `is_selected`.
     fn awaits_deferred(&self, core: &Core, is_selected: fn(&Policy) -> bool, now: Micros) -> bool {
         let defers = |policy: &Policy| policy.on_store_failure == OnStoreFailure::AllowAndCount;
         self.store_resumed.is_within(DEFERRED_WITHIN, now)
@@ -625,7 +645,8 @@ fn age_of(time: Micros) -> impl Fn() -> Micros {
     move || age + Micros::from_duration(since.elapsed())
 }
 
-/// Whether the stores keep any counts to report: of usage, of what credit has advanced, or of open estimates.
+/// Whether the stores keep any counts to report: of usage, of what prepaid credit has paid in a quota's
+/// place, or of estimated costs that are not settled yet.
 fn is_counting(core: &Core) -> bool {
     let active = core.active();
     active.holds_estimates
@@ -655,7 +676,7 @@ fn ops_with_report(
     estimates.into_iter().chain(advances).chain(row_limit(region)).chain([report]).collect()
 }
 
-/// The operation that sets the region's limit on rows of usage, if that is not the default.
+/// The operation that sets the cap on usage rows to the region's setting, if that is not the default.
 fn row_limit(region: &Region<impl Log, impl RegionStore>) -> Option<Op> {
     let rows = region.core().usage_rows_max();
     (usize::try_from(rows) != Ok(USAGE_ROWS_MAX) && can_limit_rows(region)).then_some(Op::LimitUsage(rows))
@@ -674,8 +695,8 @@ fn advances(
     is_due.then(|| Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, dataset_id, counts })))
 }
 
-/// The buckets among `counts` that a lost dataset has counted too, each with its policy's id. Empty once that
-/// dataset's receipts can no longer be settled.
+/// The buckets among `counts` that were also used before the store lost its data, each with its policy's id.
+/// Empty once charges from before the loss can no longer be settled.
 fn used_before_loss(
     region: &Region<impl Log, impl RegionStore>,
     counts: &[StoredCount],

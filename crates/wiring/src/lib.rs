@@ -25,7 +25,7 @@ use tokio::sync::watch;
 pub enum PoolAccess {
     /// From the daemon's own copy of the pool.
     Local(Arc<LocalPool>),
-    /// From the region's member, as a replica does.
+    /// By asking the region's main daemon (the member), as a replica does.
     ThroughMember,
     /// There is no pool.
     Absent,
@@ -123,7 +123,8 @@ impl Wiring {
         .live_for(self.liveness)
     }
 
-    /// The settings of the [`Host`](quorate_replicas::Host) that runs beside `lease_loop`.
+    /// The settings of the [`Host`](quorate_replicas::Host), the task that runs beside `lease_loop` and
+    /// serves the region's replicas.
     #[must_use]
     pub fn host_config<L: Log, S: RegionStore>(
         &self,

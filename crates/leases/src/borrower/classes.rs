@@ -1,4 +1,5 @@
-//! The demand on a bucket with `yield` or `fair_by`, by class and tenant.
+//! Estimates the demand on a bucket that several classes of request (`yield`) or several tenants (`fair_by`)
+//! share. Such a bucket may deny a request although it has tokens, because they are *kept back* for others.
 
 use super::estimate::DemandEstimate;
 use quorate_pool::{DemandMix, DemandMixPart, ShareSample, Tenants};
@@ -6,9 +7,11 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Class, Fraction};
 use std::sync::Arc;
 
-/// How long the tokens that a denied request had to leave in the bucket count as unavailable.
+/// After a request is denied because it had to leave tokens for other classes or tenants, the planner treats
+/// those tokens as unavailable for this long.
 const KEPT_BACK_FOR: Micros = Micros::seconds(1);
 
+/// The demand on one shared bucket in this region, split by class of request and by tenant.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DemandByClass {
     /// The demand of each class, indexed by its rank.
@@ -17,7 +20,8 @@ pub(super) struct DemandByClass {
     tenants: Arc<[DemandMixPart]>,
     /// When the last sample was taken.
     sampled_at: Option<Micros>,
-    /// The last [`ShareSample::kept_back`], and when it was sampled.
+    /// The tokens that denied requests last had to leave for others ([`ShareSample::kept_back`]), and when
+    /// that was sampled.
     kept_back: (Tokens, Micros),
 }
 
@@ -46,7 +50,8 @@ impl DemandByClass {
         }
     }
 
-    /// The tokens in the store that denied callers may not take, because their requests must leave them.
+    /// The tokens in the store that denied callers may not take, because they are kept for other classes or
+    /// tenants.
     pub(super) fn kept_back(&self, now: Micros) -> Tokens {
         let (tokens, at) = self.kept_back;
         if now < at + KEPT_BACK_FOR { tokens } else { Tokens::ZERO }

@@ -1,26 +1,31 @@
-//! What a bucket's recent denials say about its callers.
+//! Tracks a bucket's recent denials, to predict when denied callers will retry.
+//!
+//! If a bucket is too small to divide, regions take *turns* at holding all of it. A region books a turn only
+//! for callers that *insist*: they keep retrying after denials.
 
 use quorate_quota::amount::{Micros, Tokens};
 
-/// Callers *insist* once they have retried after `INSISTING_DENIALS` denials in a row, for `INSISTING_FOR`.
+/// Callers count as insisting after this many denials in a row, spread over at least `INSISTING_FOR`.
 const INSISTING_DENIALS: u8 = 3;
+/// How long callers must at first keep retrying after denials to count as insisting.
 const INSISTING_FOR: Micros = Micros::seconds(2);
-/// The most that [`INSISTING_FOR`] grows to. It doubles each time that callers leave before they use their
-/// turn.
+/// The most that [`INSISTING_FOR`] grows to. It doubles each time that the region books a turn at the bucket
+/// and the callers leave before they use it.
 const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
 /// A caller who was denied for lack of a lease retries within this time, given that `Retry-After` has whole
 /// seconds.
 const RETRIES_WITHIN: Micros = Micros::millis(2_500);
 
+/// One bucket's recent denials in this region, and the retry that they are expected to cause.
 #[derive(Clone, Debug)]
 pub(super) struct Denials {
     /// When the bucket first denied a request after it last had a token to spare.
     pub(super) since: Option<Micros>,
     /// When the bucket last denied a request.
     pub(super) last_at: Micros,
-    /// The request that was denied last. `None` once it may have been repeated.
+    /// The request that was denied last. `None` once its caller may have sent it again.
     retry: Option<ExpectedRetry>,
-    /// Whether a lease request has asked for more since the last denial.
+    /// Whether a lease request has asked the pool for more tokens since the last denial.
     pub(super) has_asked: bool,
     /// When requests last resumed after a lull.
     pub(super) resumed_at: Micros,
@@ -50,16 +55,17 @@ impl ExpectedRetry {
     }
 }
 
-/// A run of denials, in which each came no later than a retry of the one before was due.
+/// Consecutive denials that look like retries: each came no later than the previous caller was due to retry.
 #[derive(Clone, Copy, Debug, Default)]
 struct DenialStreak {
     count: u8,
     first_at: Micros,
     last_at: Micros,
+    /// When the last denied caller should have retried. A later denial begins a new streak.
     retry_by: Micros,
     /// The cost of the last denied request.
     cost: Tokens,
-    /// The region has booked a turn for these callers.
+    /// For these callers, the region has booked a turn at holding the whole bucket.
     has_booked: bool,
 }
 
@@ -94,24 +100,25 @@ impl Denials {
         (self.retry, self.has_asked) = (Some(retry), false);
     }
 
-    /// Notes that the callers have a turn, and need not be back before `retry_by`.
+    /// Notes that the region has booked a turn at the bucket for the denied callers, who therefore need not
+    /// retry before `retry_by`.
     pub(super) fn await_turn(&mut self, retry_by: Micros) {
         (self.streak.has_booked, self.streak.retry_by) = (true, self.streak.retry_by.max(retry_by));
     }
 
-    /// Stops expecting the retry if it may have come: requests `since` the denial had a `largest` cost at
-    /// least as high.
+    /// Stops expecting the retry if it may have come. That is so if requests that came no earlier than the
+    /// denial (`since`) include one whose cost (`largest`) is at least as high.
     pub(super) fn note_request(&mut self, largest: Tokens, since: Micros) {
         self.retry.take_if(|retry| largest >= retry.cost && since >= retry.denied_at);
     }
 
-    /// The denied caller who is expected back.
+    /// The denied request that is still expected to be sent again.
     pub(super) fn retry(&self, now: Micros) -> Option<ExpectedRetry> {
         self.retry.filter(|retry| retry.cost.is_positive() && now < retry.until())
     }
 
-    /// The cost of the callers' request, if they keep retrying after denials and so would use all the refill
-    /// that they could get.
+    /// The cost of the last denied request, if its callers keep retrying after denials. Such callers would
+    /// use all the refill that the region could get.
     pub(super) fn insisting_cost(&self, now: Micros) -> Option<Tokens> {
         let DenialStreak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
         (count >= INSISTING_DENIALS && last_at - first_at >= self.streak_required && now <= retry_by)

@@ -9,9 +9,10 @@ use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 const AVERAGED_REQUESTS: i64 = 40;
 const SPAN_MIN: Micros = Micros::millis(500);
 const SPAN_MAX: Micros = Micros::seconds(60);
-/// The steady average covers `STEADY_FACTOR` times the usual span. It is used while the usual average is
-/// within `STEADY_PERCENT` of it.
+/// The long averaging window is this many times as long as the usual one. Its average is used while the usual
+/// average is within `STEADY_PERCENT` of it.
 const STEADY_FACTOR: i64 = 5;
+/// The range, in percent of the long average, within which the usual average counts as agreeing with it.
 const STEADY_PERCENT: (i64, i64) = (65, 135);
 /// It takes this many requests to estimate a rate. Demand counts as stopped after a silence in which this
 /// many were expected.
@@ -20,8 +21,8 @@ const FEW_REQUESTS: i64 = 8;
 /// shrinks likewise once it is older than [`LARGEST_COST_KEPT_FOR`].
 const DECAY_PERCENT: i64 = 90;
 const LARGEST_COST_KEPT_FOR: Micros = Micros::seconds(2);
-/// How long a pause that was mistaken for the end of demand is kept from decaying. Each such mistake costs a
-/// round trip's refill.
+/// When a pause between requests was mistaken for the end of demand, its length is remembered without decay
+/// for this long. Each such mistake loses the refill of one round trip to the pool.
 const MISTAKEN_PAUSE_KEPT_FOR: Micros = Micros::seconds(10);
 /// Samples are at least this far apart.
 const SAMPLE_GAP: Micros = Micros::millis(10);
@@ -48,7 +49,7 @@ pub(super) struct DemandEstimate {
     pause: Micros,
     /// When a pause was last mistaken for the end of demand, or a pause of about that length recurred.
     mistaken_at: Micros,
-    /// How late a request may enter the samples.
+    /// How long after a request it may first show in a sample, since replicas report their demand late.
     lag: Micros,
 }
 
@@ -140,7 +141,8 @@ impl DemandEstimate {
         }
     }
 
-    /// Like `rate`, with less noise, for dividing a flooded bucket: each move of a lease loses some refill.
+    /// The demand averaged over a longer time, or `rate` if the two differ much. It is used to divide an
+    /// overloaded bucket among regions, where noise would move leases, and each move loses some refill.
     pub(super) fn steady_rate(&self, now: Micros) -> Rate {
         let (rate, (tokens, span)) = (self.rate(now), self.steady);
         let steady = Rate(tokens.mul_div(MICROS_PER_SECOND, span.0).0);
@@ -172,6 +174,7 @@ impl DemandEstimate {
         self.last + silence.clamp(self.pause + self.pause, SPAN_MAX) + self.lag + SAMPLE_GAP
     }
 
+    /// The cost of `count` requests of the largest recent size.
     fn cost_of_requests(&self, count: i64) -> Tokens {
         self.largest_charge.mul_div(count, 1)
     }

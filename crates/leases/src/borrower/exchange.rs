@@ -1,7 +1,10 @@
-//! Builds lease requests, spaces them, and reads the records that answer them.
+//! Builds one bucket's lease requests, paces them, and reads the pool's answers.
 //!
-//! The global bound depends on this file. A request reports what the store may still use, and no deadline
-//! counts from later than the request that earned it.
+//! The pool answers by writing the region's lease *record*. It may later add tokens to that record unasked,
+//! which is a *push*. A *kept part* is the part of a lease that the region may go on using in a partition.
+//!
+//! The global limit holds only if this file keeps two rules. A request reports everything that the store may
+//! still use. A lease's deadline counts from no later than the time at which its request was sent.
 
 use super::types::{
     BorrowerInput, LeaseCeiling, LeaseKind, LeasePlan, LeaseUpdate, PreparedBucket, RequestContext,
@@ -20,10 +23,11 @@ const REQUEST_GAP_MIN: Micros = Micros::millis(200);
 const BACKOFF_MAX: Micros = Micros::seconds(2);
 /// How many urgent lease requests in a row may skip the usual gap.
 const EARLY_REQUESTS_MAX: u8 = 4;
-/// The count of urgent lease requests restarts after this long without a lease request.
+/// The count of urgent lease requests (see `EARLY_REQUESTS_MAX`) restarts after this long without any lease
+/// request.
 const EARLY_COUNT_LASTS: Micros = Micros::millis(500);
-/// An unanswered request counts as lost once the local pool has applied an entry that is later by this time,
-/// and by three round trips.
+/// An unanswered lease request counts as lost once this region has applied a log entry that is newer than the
+/// request by this time, or by three round trips if that is longer.
 const LOST_AFTER_MIN: Micros = Micros::millis(500);
 /// A lease request without an answer is superseded after this time, which doubles up to [`TIMEOUT_MAX`].
 const TIMEOUT_MIN: Micros = Micros::millis(1_500);
@@ -41,30 +45,37 @@ pub(super) struct LeaseExchange {
     /// Whether `sent` is unanswered. Until it is answered, the region must ignore later additions (*pushes*)
     /// to the previous record: the pool may have granted to others what the request gave up.
     is_in_flight: bool,
+    /// The pool's answer that was read last.
     read: ReadRecord,
+    /// What the region holds now.
     held: HeldLease,
     /// When this exchange began, or its newest request was sent.
     requested_at: Micros,
-    /// When the region began to wait: when it sent the first of a series of requests that replace each other.
+    /// When the region began to wait for an answer. If lease requests have replaced each other, this is when
+    /// the first of them was sent.
     awaited_since: Micros,
     answered_at: Micros,
     /// The wait before asking for more, which doubles while requests bring nothing.
     backoff: Micros,
     /// How long the request in flight may go unanswered before another replaces it.
     timeout: Micros,
-    /// How many recent requests have skipped the usual gap.
+    /// How many recent lease requests were urgent, and so were sent without the usual gap after the previous
+    /// one.
     early_requests: u8,
 }
 
+/// What the region remembers of the lease request that it sent last.
 #[derive(Clone, Copy, Debug)]
 struct SentLeaseRequest {
     /// The store's clock before the request was sent.
     store_time: Micros,
-    /// The region's reserve at the time. The reported level includes it, and leaves out the overdraft.
+    /// The region's reserve when the request was sent. The level that the request reports includes the
+    /// reserve, but not the `overdraft`.
     reserve: Tokens,
+    /// How far the region was allowed to overdraw the bucket when the request was sent.
     overdraft: Tokens,
     want: Tokens,
-    /// The cost of the callers that waited when the request left.
+    /// The total cost of the callers that were waiting when the lease request was sent.
     waiting: Tokens,
     asks_more: bool,
     serves_waiting: bool,
@@ -72,24 +83,26 @@ struct SentLeaseRequest {
     returns: bool,
     /// This request, or an unanswered one before it, has given tokens or permits back.
     has_returned: bool,
-    /// The largest kept part that this request, and the unanswered requests before it, have left in the
-    /// store.
+    /// The most of the lease that the store may still use in a partition, after this request and the
+    /// unanswered ones before it.
     kept: RateAndBurst,
-    /// The request certainly never takes effect.
+    /// The request was refused or never sent, so it certainly never takes effect.
     is_void: bool,
 }
 
-/// The lease record that was read last, and the times of its request.
+/// The pool's lease record that was read last, and when the lease request that it answers was sent.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReadRecord {
     seq: u64,
+    /// How many times the pool had added to the record since it answered the request.
     push: u32,
     granted: Tokens,
     requested_at: Micros,
     store_time: Micros,
 }
 
-/// The lease, for planning. For an allotment, `burst` is the amount beyond the reserve.
+/// The lease that the region holds, as the planners see it. For a quota, `burst` is the tokens beyond the
+/// reserve.
 #[derive(Clone, Copy, Debug, Default)]
 struct HeldLease {
     rate: Rate,
@@ -116,8 +129,8 @@ impl LeaseExchange {
         }
     }
 
-    /// Starts anew, but remembers the last record read, so that the pool takes back the tokens of answers
-    /// that it now ignores.
+    /// Drops the lease and the request in flight. The last record read is remembered: the next request names
+    /// it, so that the pool takes back the tokens of later answers, which the region now ignores.
     pub(super) fn restart(&mut self, now: Micros) {
         let new = Self::new(now);
         *self = Self { seq: new.seq.max(self.seq), read: self.read, ..new };
@@ -132,7 +145,7 @@ impl LeaseExchange {
         }
     }
 
-    /// Drops a timed lease that has ended, and with it the reason to back off.
+    /// Forgets a timed lease that has ended, and resets the backoff between lease requests with it.
     pub(super) fn expire(&mut self, now: Micros) {
         if self.held.timed.is_some_and(|until| until <= now) {
             (self.held, self.backoff) = Default::default();
@@ -160,7 +173,7 @@ impl LeaseExchange {
         self.seq.saturating_add(1)
     }
 
-    /// The `seq` of the record that was read last, and the tokens granted in it.
+    /// The sequence number of the pool's answer that was read last, and the tokens granted in it.
     pub(super) fn last_read(&self) -> (u64, Tokens) {
         (self.read.seq, self.read.granted)
     }
@@ -178,7 +191,8 @@ impl LeaseExchange {
         self.requested_at
     }
 
-    /// Whether `time` is later than the newest request, if there is one.
+    /// Whether `time` is later than the newest lease request. Before the first request: whether it is no
+    /// earlier than this exchange's start.
     pub(super) fn is_after_request(&self, time: Micros) -> bool {
         time > self.requested_at || self.sent.is_none() && time == self.requested_at
     }
@@ -187,7 +201,8 @@ impl LeaseExchange {
         self.is_in_flight.then_some(self.seq)
     }
 
-    /// The cost of the callers that waited for the newest request, once that is answered.
+    /// The total cost of the callers that were waiting when the newest lease request was sent. Zero until
+    /// that request is answered.
     pub(super) fn awaited_cost(&self) -> Tokens {
         self.sent.filter(|_| !self.is_in_flight).map_or(Tokens::ZERO, |sent| sent.waiting)
     }
@@ -200,7 +215,7 @@ impl LeaseExchange {
         self.sent.filter(|sent| self.is_in_flight && !sent.is_void)
     }
 
-    /// When the request in flight is given up.
+    /// When the region stops waiting for an answer to the lease request in flight.
     pub(super) fn timeout_at(&self) -> Option<Micros> {
         self.in_flight().map(|_| self.requested_at + self.timeout)
     }
@@ -224,8 +239,8 @@ impl LeaseExchange {
         self.in_flight().is_some() && state.now - self.awaited_since <= state.rtt.percent(50)
     }
 
-    /// Whether the request in flight may bring tokens for waiting requests. One that returns tokens counts
-    /// too, since waiting requests can get those back.
+    /// Whether the lease request in flight may bring tokens for waiting callers. A request that returns
+    /// tokens counts too, since the region can ask for those again.
     pub(super) fn serves_waiting(&self, state: &BorrowerInput<'_>) -> bool {
         let serves =
             |sent: SentLeaseRequest| sent.serves_waiting || sent.returns && state.waiting().is_positive();
@@ -257,9 +272,9 @@ impl LeaseExchange {
                 .is_some_and(|record| self.accept(record).is_some())
     }
 
-    /// Whether a request that gave up part of a lease was lost, so that the pool still counts that part, and
-    /// a new request could get through now. Until then nobody can use the part. Permits count until their
-    /// lease ends.
+    /// Whether a lease request that gave up part of the lease was lost, and a new request could get through
+    /// now. Until one does, the pool still counts that part as held here, and nobody can use it. The pool
+    /// counts permits (concurrency slots) until their lease ends.
     pub(super) fn has_lost_return(&self, state: &BorrowerInput<'_>) -> bool {
         let is_lost = self.is_overdue(state.now) && state.stamp_age < TIMEOUT_MAX;
         let lease = || state.pool.lease(state.bucket, state.region);
@@ -281,7 +296,7 @@ impl LeaseExchange {
             }
     }
 
-    /// Marks the newest request as certainly without effect.
+    /// Marks the newest lease request as refused or never sent, so that it certainly has no effect.
     pub(super) fn void(&mut self) {
         self.sent.iter_mut().for_each(|sent| sent.is_void = true);
     }
@@ -291,7 +306,8 @@ impl LeaseExchange {
         let Some(sent) = self.sent else { return state.now };
         let age = state.now - self.requested_at;
         if let Some(timeout_at) = self.timeout_at() {
-            // The local pool has applied an entry that the request should have preceded.
+            // The request counts as lost if this region has applied a log entry that was written well after
+            // it.
             let is_lost = age - state.stamp_age > LOST_AFTER_MIN.max(state.rtt.percent(300));
             return if self.supersedes(state, plan, sent) || is_lost { state.now } else { timeout_at };
         }
@@ -304,22 +320,24 @@ impl LeaseExchange {
         self.requested_at + if plan.asks_more { self.backoff.max(REQUEST_GAP_MIN) } else { REQUEST_GAP_MIN }
     }
 
-    /// Whether `plan` should replace the request in flight. This cannot go on forever: the new request must
-    /// be the first to serve waiting callers, or be larger and follows within half a round trip of the first.
+    /// Whether `plan` should replace the lease request in flight. Replacements cannot go on forever. The new
+    /// request must be the first to serve waiting callers, or else be larger and follow within half a round
+    /// trip of the first.
     fn supersedes(&self, state: &BorrowerInput<'_>, plan: &LeasePlan, sent: SentLeaseRequest) -> bool {
         let age = (state.now - self.requested_at).max(state.rtt.percent(10));
         let has_grown = if sent.serves_waiting {
             let crowd = plan.waiting.mul_div(state.rtt.0, age.0);
             plan.is_urgent && plan.serves_waiting && plan.waiting > sent.waiting && crowd > sent.want
         } else {
-            // The first of a flood's requests shows too little of its demand.
+            // The first requests of a spike understate its demand.
             plan.asks_more && plan.shortfall > sent.want + sent.want
         };
         let is_newly_awaited = plan.is_urgent && plan.serves_waiting && !sent.serves_waiting;
         is_newly_awaited || has_grown && plan.want > sent.want.percent(110) && self.was_just_sent(state)
     }
 
-    /// Builds the lease request, under the next `seq`. It reports what the store has kept.
+    /// Builds the lease request, under the next `seq`. It reports the part of the lease that the store still
+    /// uses.
     pub(super) fn request(
         &mut self,
         plan: &LeasePlan,
@@ -329,7 +347,8 @@ impl LeaseExchange {
     ) -> Op {
         let returns = match plan.ceiling {
             LeaseCeiling::Rate(_) | LeaseCeiling::Slots(_) => store.returned.is_positive(),
-            // The pool may count a standing allotment that the store never had.
+            // The pool may count tokens as held here that the store never had: those granted without a
+            // request (a standing allotment).
             LeaseCeiling::Quota(kept) => kept < Tokens::MAX,
             LeaseCeiling::Permits(_) => store.burst < self.held.burst,
         };
@@ -394,6 +413,7 @@ impl LeaseExchange {
         }
     }
 
+    /// Records that a lease request for `plan` is being sent, and updates the timeout and the pacing.
     fn note_request(&mut self, plan: &LeasePlan, returns: bool, context: &RequestContext) {
         let unanswered = self.sent.filter(|_| self.is_in_flight);
         let kept = context.keeping.own.at_most(unanswered.map_or(RateAndBurst::ALL, |sent| sent.kept));
@@ -409,7 +429,8 @@ impl LeaseExchange {
         self.early_requests =
             if age >= EARLY_COUNT_LASTS { 0 } else { self.early_requests }.saturating_add(is_early.into());
         let &LeasePlan { want, waiting, asks_more, .. } = plan;
-        // The plan has not seen the tokens that the replaced request returns, and will get them back.
+        // The plan did not count the tokens that the replaced request returns. This request will get them
+        // back.
         let follows_return = self.in_flight().is_some_and(|sent| sent.returns && age < self.timeout);
         let serves_waiting = plan.serves_waiting || asks_more && follows_return;
         self.sent = Some(SentLeaseRequest {
@@ -428,8 +449,9 @@ impl LeaseExchange {
         (self.seq, self.is_in_flight, self.requested_at) = (self.next_seq(), true, context.now);
     }
 
-    /// Accepts a record that answers the request in flight or, with none in flight, is a later push of the
-    /// last record. Returns the new `read` state, and the tokens that the record adds.
+    /// Accepts the pool's `record` if it answers the lease request in flight. With none in flight, accepts a
+    /// later addition (push) to the last answer. Returns the new `read` state, and the tokens that the record
+    /// adds.
     fn accept(&self, record: &LeaseRecord) -> Option<(ReadRecord, Tokens)> {
         let &LeaseRecord { seq, push, granted, .. } = record;
         let is_awaited = self.is_in_flight && !(planted(Bug::ForgetUnanswered) && seq != self.seq);
@@ -493,7 +515,8 @@ impl LeaseExchange {
             LeaseTenure::WithLiveness(incarnation) => {
                 let liveness = liveness.filter(|liveness| liveness.incarnation == incarnation)?;
                 self.held = HeldLease { rate, burst, timed: None };
-                // The store's fence must outlast the deadline, or a late install could add its tokens twice.
+                // The store must remember this lease's `seq` until the deadline has passed, or a late install
+                // could add its tokens twice.
                 let until = liveness.until.min(read.store_time + LEASE_MAX);
                 let stays = LeaseEnd::WithLiveness(Liveness { until, ..liveness });
                 Some(record.lease(if self.held.is_any() { stays } else { LeaseEnd::At(until) }))
@@ -511,6 +534,7 @@ impl LeaseExchange {
 }
 
 impl HeldLease {
+    /// Whether the lease has any rate or burst.
     fn is_any(self) -> bool {
         (self.rate, self.burst) != Default::default()
     }

@@ -1,4 +1,5 @@
-//! Plans the lease of permits, which is timed.
+//! Plans the lease of a `concurrent` limit. Its *permits* (concurrency slots) are leased for a fixed time,
+//! and the lease must be renewed. *Spares* are permits that a region holds beyond those in use.
 //!
 //! An unused permit costs nothing to return. A region therefore leases what its requests wait for plus a few
 //! spares, and returns spares as soon as another region waits. The store keeps the permits in use regardless
@@ -14,22 +15,25 @@ use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A region holds enough spare permits to serve its demand for this long.
 const SPARES_FOR: Micros = Micros::seconds(1);
-/// Spares are capped at this part of the limit, or at one request if that is more.
+/// A region holds at most this percentage of the limit as spare permits, or one request's worth if that is
+/// more.
 const SPARE_PERCENT: i64 = 10;
-/// How often the region checks a lease, since no event tells that permits are released or expire.
+/// How often the region checks a lease of permits, since no event signals that permits were released or have
+/// expired.
 const CHECK_EVERY: Micros = Micros::millis(250);
 /// While another region waits for permits, this one checks its store for unused ones this often.
 const POLL_EVERY: Micros = Micros::seconds(1);
 
-/// What the rules need to know of one bucket of permits, at one moment.
+/// Plans the lease of one concurrency limit's bucket, from a snapshot of its state.
 struct PermitPlanner<'a> {
     input: &'a PlannerInput<'a>,
+    /// The bucket as the pool sees it.
     view: PermitsView,
     /// The leased permits.
     held: Tokens,
     /// The permits that are not in use, reserve included.
     not_in_use: Tokens,
-    /// The permits to have beyond those in use.
+    /// How many unused permits the region aims to hold.
     spare: Tokens,
     /// With fewer unused permits than this, callers may have to wait.
     low_water: Tokens,
@@ -85,7 +89,7 @@ impl<'a> PermitPlanner<'a> {
         self.input.state.queued.is_positive() || self.input.state.now < self.input.last_demand + REPORT_WITHIN
     }
 
-    /// A plan that keeps at most `held` leased permits, and wants `want` beyond those in use.
+    /// A plan that keeps at most `held` leased permits, and asks to have `want` unused ones.
     fn keep(&self, held: Tokens, want: Tokens) -> LeasePlan {
         let (demand, want) =
             if self.has_callers() { (self.input.demand.max(Rate(1)), want) } else { Default::default() };
@@ -112,6 +116,7 @@ impl<'a> PermitPlanner<'a> {
         })
     }
 
+    /// Returns unused permits if another region lacks some, or if this one has long had too many.
     fn return_spares(&self) -> Option<LeasePlan> {
         let (state, unused) = (self.input.state, self.not_in_use.min(self.held));
         let age = state.now - self.input.exchange.requested_at();
@@ -126,6 +131,7 @@ impl<'a> PermitPlanner<'a> {
             .then(|| self.keep(self.held - unused + self.spare, self.spare))
     }
 
+    /// Asks for spare permits if the bucket is in use and has few left.
     fn stock_up(&self) -> Option<LeasePlan> {
         let is_used = self.input.state.now < self.input.last_demand + SPARES_FOR;
         (is_used && self.not_in_use < self.low_water.min(self.spare) && self.view.free.is_positive()).then(
@@ -136,8 +142,8 @@ impl<'a> PermitPlanner<'a> {
         )
     }
 
-    /// Keeps claiming the permits that a shadow policy has in use without a lease. Other regions would
-    /// otherwise count them as free.
+    /// Keeps asking for the permits that a shadow policy (one that denies nothing) has in use without a
+    /// lease. Other regions would otherwise count them as free.
     fn claim_unleased(&self) -> Option<LeasePlan> {
         let state = self.input.state;
         let is_due = state.now >= self.input.exchange.requested_at() + REPORT_WITHIN && !state.is_cut_off;
@@ -146,8 +152,8 @@ impl<'a> PermitPlanner<'a> {
             .then_some(LeasePlan { demand: plan.demand.max(Rate(1)), ..plan })
     }
 
-    /// Reports the spare permits once callers have stopped, and withdraws them when callers return. Otherwise
-    /// reports only large changes.
+    /// Offers the unused permits to other regions once local callers have stopped, and withdraws the offer
+    /// when they return. Otherwise reports only large changes in the number of unused permits.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
         let spare = if self.has_callers() { Tokens::ZERO } else { self.not_in_use.min(self.held) };
@@ -162,7 +168,8 @@ impl<'a> PermitPlanner<'a> {
     fn renew(&self) -> Option<LeasePlan> {
         let state = self.input.state;
         let now = state.now;
-        // Under `on_partition: local`, the pool ends a lease with the liveness, and the store does not.
+        // Under `on_partition: local`, the pool ends a lease when the region's liveness lapses. The store
+        // does not.
         let is_ended = self.held.is_positive()
             && !self.view.offered.is_positive()
             && !state.is_cut_off

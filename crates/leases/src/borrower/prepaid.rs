@@ -1,5 +1,5 @@
-//! Plans the allotments of prepaid credit, which has no reserve, and no next window that would make up for a
-//! loss.
+//! Plans how much of a customer's prepaid credit this region holds, which is its *stock*. Credit has no
+//! per-region reserve, and no next window that would make up for tokens lost with the store's data.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -23,20 +23,24 @@ const CREDIT_HELD_PERCENT: i64 = 2;
 /// [`CREDIT_HELD_PERCENT`].
 const FEW_REQUESTS: i64 = 5;
 /// With several regions, one holds at most this percentage of a balance, so the customer can spend the rest
-/// while it is away.
+/// while that region is unreachable.
 const SHARED_PERCENT: i64 = 50;
-/// A region asks for more once its tokens would last less than this long. Its stock is twice that.
+/// A region asks for more credit once its tokens would last less than this long. It then asks for enough to
+/// last twice as long.
 const LOW_WATER_FOR: Micros = Micros::seconds(10);
 /// A region also asks for more once it has tokens for fewer than this many of its largest requests.
 const LOW_WATER_REQUESTS: i64 = 12;
-/// The stock and its low-water mark are at most these percentages of the most that a region may hold.
+/// A region refills to this percentage, at most, of the largest amount of credit that it may hold.
 const STOCK_PERCENT: i64 = 90;
+/// The level that triggers a refill is at most this percentage of the largest amount that a region may hold.
 const LOW_PERCENT: i64 = 70;
 
-/// What the rules need to know of one credit's bucket, at one moment.
+/// Plans how much of one prepaid balance the region holds, from a snapshot of the bucket's state.
 struct PrepaidPlanner<'a> {
     input: &'a PlannerInput<'a>,
+    /// The bucket as the pool sees it.
     view: QuotaView,
+    /// Requests are queued, or one has come within `IDLE_AFTER`.
     is_active: bool,
     /// The level below which the region asks for more.
     low_water: Tokens,
@@ -46,7 +50,7 @@ struct PrepaidPlanner<'a> {
     most_held: Tokens,
 }
 
-/// The most that a region holds of this `balance`.
+/// The most tokens that a region may hold of this prepaid `balance`.
 fn held_max(input: &PlannerInput<'_>, balance: Tokens) -> Tokens {
     let few = input.largest_charge.mul_div(FEW_REQUESTS, 1);
     let is_sole = input.state.pool.cluster().has_one_holder() && balance.is_positive();
@@ -54,7 +58,8 @@ fn held_max(input: &PlannerInput<'_>, balance: Tokens) -> Tokens {
     balance.percent(CREDIT_HELD_PERCENT).max(few)
 }
 
-/// Whether an idle region's stock has become too large a part of the balance, as other regions have spent it.
+/// Whether the credit that an idle region holds has become too large a part of the balance, because other
+/// regions have spent the rest.
 pub(crate) fn is_overstocked(view: &QuotaView) -> bool {
     view.is_prepaid && view.unspent_here > (view.left + view.unspent_here).percent(CREDIT_HELD_PERCENT)
 }
@@ -109,8 +114,8 @@ impl<'a> PrepaidPlanner<'a> {
         LeasePlan { want, asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) }
     }
 
-    /// The cost of the callers that wait, and of those just denied as far as the balance covers their
-    /// retries.
+    /// The cost of the waiting requests, plus that of requests just denied, as far as the balance could cover
+    /// their retries.
     fn queued(&self) -> Tokens {
         let state = self.input.state;
         let balance = state.level + self.view.left + self.view.elsewhere + self.input.unused_overdraft();
@@ -120,12 +125,13 @@ impl<'a> PrepaidPlanner<'a> {
         covered.unwrap_or_default().max(state.waiting())
     }
 
+    /// Whether other regions may still return tokens that this one has asked for.
     fn awaits_returns(&self) -> bool {
         self.input.exchange.awaits_pushes(self.input.state)
             && self.view.elsewhere.min(self.view.unmet).is_positive()
     }
 
-    /// Asks for the tokens that queued requests or a debt lack, and for the stock.
+    /// Asks for the tokens that queued requests or a debt lack, and for the usual stock on top.
     fn ask_for_queued(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let lacks = self.queued() - state.level;
@@ -145,6 +151,7 @@ impl<'a> PrepaidPlanner<'a> {
         is_useful.then(|| LeasePlan { shortfall: lacks, is_urgent, ..self.ask(want) })
     }
 
+    /// Returns credit if the region holds more than it may, or another region waits for it.
     fn return_surplus(&self) -> Option<LeasePlan> {
         let (state, view) = (self.input.state, &self.view);
         // Tokens that have just arrived belong to the requests that wait, or will retry. Those that a
@@ -162,6 +169,7 @@ impl<'a> PrepaidPlanner<'a> {
         has_too_much.then(|| LeasePlan { is_urgent: view.others_wait, want: self.stock, ..self.keep(kept) })
     }
 
+    /// Asks for more credit if the bucket is in use and below its low-water mark.
     fn restock(&self) -> Option<LeasePlan> {
         let is_low = self.is_active && self.input.state.level < self.low_water;
         (is_low && self.view.left.is_positive()).then(|| self.ask(self.stock))
@@ -174,6 +182,7 @@ impl<'a> PrepaidPlanner<'a> {
         )
     }
 
+    /// Sends a lease request only to report the level, if that is due.
     fn report(&self) -> Option<LeasePlan> {
         let plan =
             LeasePlan { want: self.stock, shortfall: self.input.state.debt(), ..self.keep(Tokens::MAX) };

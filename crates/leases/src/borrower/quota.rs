@@ -1,12 +1,12 @@
-//! Plans the allotments of a quota.
+//! Plans how many of a quota's tokens this region holds in the current window: its *allotment*.
 //!
 //! An allotment stays until the window ends or another region needs it. Data loss destroys it, so it is
 //! small: a few seconds of demand, and at most a tenth of a long window's quota. While the pool has tokens,
 //! the region saves half of its reserve for a partition. In a short window, asking for more also enlarges the
-//! region's standing allotment.
+//! *standing allotment*, which the region gets in later windows without asking.
 //!
-//! Other regions count on what the region's record shows beyond its reserve. So in a long window it reports
-//! its level once that has fallen by more than the reserve, or has risen.
+//! Other regions rely on the tokens that the pool's record shows here beyond the reserve. So in a long window
+//! the region reports its level once that has fallen by more than the reserve, or has risen.
 
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput};
 use super::report::LevelReport;
@@ -21,19 +21,23 @@ use quorate_quota::guarantee::ALLOTMENT_MAX_PERCENT;
 const STOCK_FOR: Micros = Micros::seconds(5);
 /// The percentage of its reserve that a region saves for a partition, as long as the pool has tokens.
 const KEPT_PERCENT: i64 = 50;
-/// A quota is *scarce* when the pool has less than this part of it, or tokens for fewer than
-/// [`SCARCE_REQUESTS`]. The last tokens stay in the pool, where every region can get them: a region keeps
-/// only what it spends within a round trip, and returns even its reserve.
+/// A quota is *scarce* when the pool has less than this percentage of it, or tokens for fewer than
+/// [`SCARCE_REQUESTS`] requests. The last tokens then stay in the pool, where every region can get them. A
+/// region keeps only what it spends within a round trip, and returns even its reserve.
 const SCARCE_PERCENT: i64 = 10;
+/// A quota also counts as scarce when the pool has tokens for fewer than this many requests.
 const SCARCE_REQUESTS: i64 = 8;
 
-/// What the rules need to know of one quota's bucket, at one moment. Amounts include the reserve.
+/// Plans how many of one quota's tokens the region holds, from a snapshot of the bucket's state. Amounts
+/// include the reserve.
 struct QuotaPlanner<'a> {
     input: &'a PlannerInput<'a>,
+    /// The bucket as the pool sees it.
     view: QuotaView,
     /// Requests are queued, or one has come within [`IDLE_AFTER`].
     is_active: bool,
-    /// No other region uses this short window. The region takes half of the pool at a time, and keeps it.
+    /// The quota's window is short, and no other region uses it. This region then takes half of the pool at a
+    /// time, and returns nothing.
     is_alone: bool,
     /// The pool is nearly used up: see [`SCARCE_PERCENT`].
     is_scarce: bool,
@@ -135,8 +139,9 @@ impl<'a> QuotaPlanner<'a> {
             .then(|| self.keep(Tokens::ZERO))
     }
 
-    /// The least level that other regions assume this region to have. In a short window only its last tokens
-    /// matter: other regions wait for those, or spend their overdraft in their place.
+    /// The lowest level that other regions assume this region to have, from the pool's record. In a short
+    /// window they rely on it only when the quota is nearly spent: they then wait for these tokens, or
+    /// overdraw their own buckets against them.
     fn assumed_level(&self) -> Tokens {
         let (state, view) = (self.input.state, &self.view);
         let backs_overdrafts = view.left < state.overdraft && !state.pool.cluster().has_one_holder();
@@ -144,7 +149,7 @@ impl<'a> QuotaPlanner<'a> {
         if is_read { view.unspent_here - state.share.burst } else { Tokens::ZERO }
     }
 
-    /// Whether the region's record is too far from its level.
+    /// Whether the level in the pool's record is so far from the real one that the region must report it.
     fn is_level_unreported(&self) -> bool {
         let (state, exchange) = (self.input.state, self.input.exchange);
         let is_reported = (self.assumed_level()..=self.view.unspent_here).contains(&state.level.or_zero())
@@ -162,7 +167,8 @@ impl<'a> QuotaPlanner<'a> {
         let retry =
             input.retry_cost().filter(|cost| input.is_used_since_request && *cost <= state.level + view.left);
         let queued = state.queued.max(retry.unwrap_or_default());
-        // A part of a token only signals a debt. Claiming it would draw a whole token that others need.
+        // A queued fraction of a token only signals a debt. Asking for it would take a whole token that other
+        // regions need.
         let lacks = (state.scale().down(queued) - state.level).or_zero();
         let plan = LeasePlan { asks_more: true, serves_waiting: true, ..self.keep(Tokens::MAX) };
         // A region without callers may not know its level, and must not compete for the last tokens.

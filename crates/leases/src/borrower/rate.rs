@@ -2,7 +2,8 @@
 //!
 //! *Empty burst* is leased capacity that holds no tokens at present, and *full burst* is capacity that does.
 //! The *record* is the region's entry in the pool, from which other regions estimate its level. The *kept
-//! part* is what the region may go on using in a partition.
+//! part* is what the region may go on using in a partition. A *claim* is a region's unmet demand, for which
+//! the others return what they can spare. A bucket is *flooded* while the regions' demand exceeds its rate.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -39,12 +40,13 @@ use quorate_quota::policy::empty_burst_max;
 
 /// A bucket counts as slow if its rate takes longer than this to fill its burst.
 const SLOW_FILL_TIME: Micros = Micros::seconds(60);
-/// A maintenance request returns no lease that has had a caller within this time.
+/// A maintenance request to return the lease is ignored if the bucket has had a caller within this time.
 const IN_USE_FOR: Micros = Micros::seconds(60);
-/// A slow bucket's lease counts as idle after this time without a request. It then returns its empty burst,
-/// which the pool needs to take in refunds from other regions.
+/// The lease of a slowly refilling bucket counts as idle after this time without a request. The region then
+/// returns the capacity that holds no tokens, which the pool needs to take in refunds from other regions.
 const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
-/// An idle region's lease of a slow bucket has at most this percentage of the pool as empty burst.
+/// Of a slowly refilling bucket, an idle region keeps at most this percentage of the pool as capacity without
+/// tokens.
 const IDLE_EMPTY_PERCENT: i64 = 1;
 /// The region need not report its level while the pool's record is off by less than this, a tenth of a token.
 const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
@@ -52,9 +54,11 @@ const RECORD_ERROR_MAX: Tokens = Tokens(100_000);
 const LEFTOVER_PERCENT: i64 = 10;
 /// A lease counts as nearly full if its tokens fill this percentage of its burst.
 const NEARLY_FULL_PERCENT: i64 = 75;
-/// A nearly full lease is taken to need at most this percentage of its burst, whatever its average demand.
+/// If a lease is nearly full of tokens, the region is assumed to need at most this percentage of its burst,
+/// whatever its average demand.
 const NEEDED_IF_FULL_PERCENT: i64 = 75;
-/// A lease is too small to use unless, with the reserve, it holds this percentage of a request's cost.
+/// A lease is too small to be useful unless its burst plus the reserve is at least this percentage of one
+/// request's cost.
 const USEFUL_LEASE_PERCENT: i64 = 150;
 /// A lease is resized only if that changes it by more than this percentage.
 const SLACK_PERCENT: i64 = 10;
@@ -66,8 +70,8 @@ const REPORT_EVERY: Micros = Micros::seconds(4);
 /// With `on_partition: keep`, a region repeats its demand to the pool while that exceeds this percentage of
 /// the rate that it would have in a partition.
 const KEPT_BUSY_PERCENT: i64 = 50;
-/// The least time after a lease request before the region swaps empty burst for full burst. Until then, other
-/// regions may be about to ask for the pool's tokens.
+/// The least time after a lease request before the region trades emptied capacity for capacity with tokens.
+/// Until then, other regions may be about to ask for the pool's tokens.
 const SWAP_AFTER: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
 const DEBT_EVERY: Micros = Micros::seconds(1);
@@ -75,21 +79,24 @@ const DEBT_EVERY: Micros = Micros::seconds(1);
 /// other regions.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
 /// A bucket counts as overloaded only if its demand reaches this many of its largest requests per
-/// [`OVERLOADED_AFTER`]. Rarer requests are each worth a claim on other regions.
+/// [`OVERLOADED_AFTER`]. If requests are rarer, each is worth asking other regions for tokens.
 const OVERLOAD_REQUESTS: i64 = 4;
-/// Demand counts as a flood if requests come so fast that a silence of this length shows their end.
+/// Demand counts as a flood if its requests come so fast that a silence this short already shows that it has
+/// stopped.
 const FLOOD_STOPS_WITHIN: Micros = Micros::millis(50);
 /// Requests wait for the region's own refill if it serves them within this time.
 const REFILL_WAIT_MAX: Micros = Micros::seconds(1);
-/// Callers get this long to use a lease before the region gives all of it up for another region's claim.
+/// Local callers get this long to use a lease before the region gives all of it up to another region that
+/// needs it.
 const CLAIM_GRACE: Micros = Micros::seconds(1);
 
-/// What the rules need to know of one token bucket, at one moment.
+/// Plans the lease of one token bucket, from a snapshot of its state.
 struct RatePlanner<'a> {
     input: &'a PlannerInput<'a>,
     /// The bucket as the pool sees it, given this region's `demand`.
     view: RateView,
-    /// The turns that regions take with the bucket. `None` unless other regions use it.
+    /// The schedule by which regions take turns at holding the whole bucket. `None` unless other regions use
+    /// the bucket.
     turns: Option<TurnsView>,
     /// The tokens that the region should hold. `None` unless it is the only region that serves callers.
     stock: Option<TargetStock>,
@@ -97,22 +104,23 @@ struct RatePlanner<'a> {
     rate: Rate,
     /// The leased burst.
     burst: Tokens,
-    /// The demand to report.
+    /// The demand to report to the pool.
     demand: Rate,
-    /// See [`LeasePlan::weight`].
+    /// How many tenants each local tenant counts as when the rate is shared out: see [`LeasePlan::weight`].
     weight: u32,
     /// The tokens that callers spend before a lease request is answered.
     round_trip_cost: Tokens,
     /// The bucket takes longer than [`SLOW_FILL_TIME`] to fill.
     fills_slowly: bool,
-    /// The bucket refills so slowly that the region takes small leases, and returns their empty burst.
+    /// The region takes only small leases, and returns capacity once its tokens are spent. That is so with
+    /// `takes_tokens_only`, or if the bucket `fills_slowly` and needs no lease for a partition.
     is_slow: bool,
     /// The bucket takes seconds to refill the cost of one request.
     is_coarse: bool,
-    /// The bucket `is_coarse`, and several regions use it. Leased rate would leave each with a useless part
-    /// of a request, so regions ask only for tokens.
+    /// Regions ask only for tokens, not for rate, because the bucket `is_coarse` and several of them use it.
+    /// Leased rate would leave each region with a useless fraction of a request's cost.
     takes_tokens_only: bool,
-    /// Other regions flood the bucket, and this region's fair share covers its own demand.
+    /// Other regions ask for more than the bucket's rate, while this region's demand fits in its fair share.
     is_light: bool,
     /// The region wants more than its fair share, and other regions need their spare tokens for their own
     /// shares.
@@ -126,7 +134,8 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let (wanted, turn) =
         (planner.plan().map(|plan| LeasePlan { weight: planner.weight, ..plan }), planner.turn());
     let plan = wanted.and_then(|plan| planner.without_risky_return(plan));
-    // Retry by timer: when the region reaches the log again, only buckets with new callers are woken.
+    // Retry a held-back return by timer: when the region reaches the log again, only buckets with new callers
+    // are woken.
     let postponed_to = (wanted != plan).then_some(state.now + IDLE_AFTER);
     let refill = planner.awaited_refill();
     let idle_at = if planner.is_refilling() {
@@ -135,7 +144,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         planner.idle_at()
     };
     let stops_at = planner.is_overloaded().then_some(input.stops_at);
-    // No event tells of refill that pays a debt, so a timer checks whether the lease may shrink by now.
+    // No event signals that refill has paid a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = planner.debt_due_at().map(|at| if at > state.now { at } else { state.now + IDLE_AFTER });
     let turn_at = turn.map(|turn| planner.next_turn_event(turn));
     let is_served = state.waiting().is_positive() && input.exchange.awaited_cost().is_positive();
@@ -269,8 +278,9 @@ impl<'a> RatePlanner<'a> {
         rules.iter().find_map(|rule| rule(self))
     }
 
-    /// The least burst that the lease can shrink to without losing any of its kept part. The kept part's rate
-    /// and burst need not be in proportion, since it is what other regions have left.
+    /// The least burst to which the lease can shrink without losing any of the part that stays usable in a
+    /// partition. That part's rate and burst need not be in proportion, since it is whatever other regions
+    /// have left.
     fn kept_burst(&self) -> Tokens {
         let state = self.input.state;
         let Some(kept) = state.pool.lease(state.bucket, state.region).map(|record| record.kept) else {
@@ -290,9 +300,10 @@ impl<'a> RatePlanner<'a> {
         }
     }
 
-    /// Makes a plan return nothing while the log may be unreachable: a lost return would cost the region the
-    /// kept part that it needs in a partition. The lease request then only tests whether the pool answers.
-    /// What exceeds a lowered limit is returned anyway, unless the region is cut off.
+    /// Removes the return of tokens from `plan` while the log may be unreachable. If the request were lost,
+    /// the region would have given up the part of its lease that it needs in a partition. The lease request
+    /// then only tests whether the pool answers. What exceeds a lowered limit is returned anyway, unless the
+    /// region is cut off.
     fn without_risky_return(&self, plan: LeasePlan) -> Option<LeasePlan> {
         let (state, exchange) = (self.input.state, self.input.exchange);
         let is_unanswered = exchange.unanswered().is_some() && !exchange.awaits_answer(state.now);
@@ -319,7 +330,7 @@ impl<'a> RatePlanner<'a> {
         self.round_trip_cost + self.input.largest_cost
     }
 
-    /// The tokens beyond the reserve that no request waits for.
+    /// The tokens that the region has beyond its reserve and the cost of its waiting requests.
     fn spare_tokens(&self) -> Tokens {
         let state = self.input.state;
         (state.level + self.input.kept_back - state.share.burst - state.waiting()).min(self.burst).or_zero()
@@ -366,6 +377,7 @@ impl<'a> RatePlanner<'a> {
         LeasePlan { want: burst, ..self.input.plan(ceiling, self.demand) }
     }
 
+    /// A plan that keeps the whole lease, and asks for nothing.
     fn keep_all(&self) -> LeasePlan {
         self.keep(self.burst, Tokens::MAX)
     }
@@ -389,7 +401,8 @@ impl<'a> RatePlanner<'a> {
             rate: Rate(kept_after_lowering(own, others, whole, regions).0),
             ..ShrinkTarget::ALL
         };
-        // A region that has served alone gives up the rate beyond its fraction.
+        // A region that was the only one serving holds all the rate. It keeps only the rate that matches its
+        // fraction of the burst.
         if self.stock.is_none() && ceiling.rate == rate && ceiling.burst < burst {
             ceiling.rate = rate.mul_div(ceiling.burst.0, burst.0);
         }
@@ -399,8 +412,8 @@ impl<'a> RatePlanner<'a> {
         })
     }
 
-    /// Returns the lease, except for its kept part, when a flood stops abruptly. The flood has probably moved
-    /// to another region.
+    /// Returns the lease, except for the part kept for a partition, when heavy demand stops abruptly. That
+    /// traffic has probably moved to another region.
     fn release_after_flood(&self) -> Option<LeasePlan> {
         let input = self.input;
         let was_flood =
@@ -413,7 +426,7 @@ impl<'a> RatePlanner<'a> {
             })
     }
 
-    /// Returns tokens or burst that other regions have claimed.
+    /// Returns tokens or burst that other regions have asked for and the pool could not give them.
     fn answer_claims(&self) -> Option<LeasePlan> {
         if !self.view.is_claimed() || self.view.is_booked_elsewhere || !self.burst.is_positive() {
             return None;
@@ -467,7 +480,8 @@ impl<'a> RatePlanner<'a> {
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
 
-    /// The burst beyond the region's fair share, if another region is short of its own.
+    /// The burst to return because it exceeds this region's fair share, while another region has less than
+    /// its own share.
     fn burst_above_share(&self) -> Tokens {
         let view = &self.view;
         let is_in_use = self.is_light || self.input.kept_back.is_positive();
@@ -476,8 +490,8 @@ impl<'a> RatePlanner<'a> {
         // Keep the burst that holds the tokens which have just arrived for waiting requests.
         let awaited = self.input.state.waiting().min(self.input.state.level);
         let above = self.burst - view.due_of_rest.min(needed).max(self.useful_burst_min()).max(awaited);
-        // Limit the slack, since a small part of this lease may be a large part of a low-demand region's
-        // share.
+        // Limit the tolerated excess, since a small part of this lease may be a large part of the share of a
+        // region with low demand.
         let noticed_elsewhere =
             if view.is_shortage_vague { Tokens::MAX } else { view.short_elsewhere.percent(50) };
         let slack = self.burst.percent(SLACK_PERCENT).min(view.due).min(noticed_elsewhere);
@@ -529,7 +543,8 @@ impl<'a> RatePlanner<'a> {
         })
     }
 
-    /// Whether to do without a first lease, because ledgers are scarce and no request needs one.
+    /// Whether to skip the bucket's first lease. The region does so while the pool is short of room for
+    /// per-bucket ledgers, unless a request is queued.
     fn is_first_visit(&self) -> bool {
         self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
     }
@@ -541,9 +556,9 @@ impl<'a> RatePlanner<'a> {
             && state.pool.lease(state.bucket, state.region).is_some_and(|record| record.push > 0)
     }
 
-    /// Swaps the lease's empty burst for twice as much full burst while the pool is nearly full. A full pool
-    /// loses its refill, which a single global bucket would have used to replace what this region has spent.
-    /// The lease grows until its own rate keeps it full.
+    /// While the pool is nearly full, trades the lease's emptied capacity for twice as much capacity with
+    /// tokens. A full pool loses its refill, which a single global bucket would have used to replace what
+    /// this region has spent. The lease grows until its own rate keeps it full.
     fn swap_empty_burst(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_low = state.level < self.swap_below()? && input.is_used_since_request;
@@ -558,8 +573,7 @@ impl<'a> RatePlanner<'a> {
         Some(LeasePlan { want: self.burst + empty, asks_more: true, ..plan })
     }
 
-    /// The level below which [`Self::swap_empty_burst`] is worth a lease request. `None` if it is at no
-    /// level.
+    /// The level below which [`Self::swap_empty_burst`] is worth a lease request. `None` if it never is.
     fn swap_below(&self) -> Option<Tokens> {
         let empty = empty_burst_max(self.view.whole.1, self.input.largest_cost);
         let is_divided = self.burst.min(self.view.free_burst) > empty;
@@ -567,8 +581,9 @@ impl<'a> RatePlanner<'a> {
             .then(|| self.input.state.share.burst + self.burst - empty)
     }
 
-    /// The tokens to claim from other regions. If regions take only tokens, a claim is served whole or not at
-    /// all. It then covers just the present requests, so that a large past one cannot block a small one.
+    /// The tokens to ask of other regions. If regions lease only tokens and no rate, such a claim is served
+    /// whole or not at all. It then covers just the present requests, so that a large past request cannot
+    /// block a small one.
     fn shortfall(&self) -> Tokens {
         let state = self.input.state;
         if self.is_coarse && state.debt().is_positive() {
@@ -637,8 +652,8 @@ impl<'a> RatePlanner<'a> {
         is_fraction && (needs_rate || view.free_tokens >= input.largest_cost)
     }
 
-    /// How many spare tokens other regions must have before this one claims any. An overloaded region claims
-    /// only tokens that would otherwise overflow, and none of another region's fair share.
+    /// How many spare tokens other regions must have before this one asks for any. An overloaded region asks
+    /// only for tokens that would otherwise overflow, and for none of another region's fair share.
     fn least_claim(&self) -> Tokens {
         let overflowing = self.view.held_elsewhere.1.percent(50).max(self.input.largest_cost);
         let beyond_shares = self.view.needed_elsewhere + self.input.largest_cost;
@@ -646,7 +661,7 @@ impl<'a> RatePlanner<'a> {
         if self.is_beyond_share { least.max(beyond_shares) } else { least }
     }
 
-    /// Whether other regions probably have tokens that are worth a claim.
+    /// Whether other regions probably have enough spare tokens to be worth asking.
     fn are_others_useful(&self) -> bool {
         let view = &self.view;
         let least = if self.least_claim().is_positive() {
@@ -655,8 +670,8 @@ impl<'a> RatePlanner<'a> {
             && self.deficit_of_next_request().is_positive()
             && !self.waiting_deficit().is_positive()
         {
-            // The denied caller's retry time counts on all refill, including what other regions' full leases
-            // would lose.
+            // The retry time given to the denied caller assumes all of the refill, including what other
+            // regions would lose because their leases are full.
             Tokens(1)
         } else if self.deficit_of_next_request().is_positive() {
             (self.deficit_of_next_request() - self.input.unused_overdraft() - view.free_tokens).max(Tokens(1))
@@ -693,8 +708,9 @@ impl<'a> RatePlanner<'a> {
         (is_due || has_new_debt).then_some(keep)
     }
 
-    /// Whether the pool's record shows too few tokens here, because it counts as spent those that came for
-    /// callers who have not taken them. Such callers have yet to retry, or another limit has denied them.
+    /// Whether the pool's record shows too few tokens in this region. The pool counts tokens as spent if it
+    /// granted them for waiting callers. But those callers may have yet to retry, or another limit may have
+    /// denied them.
     fn is_record_too_low(&self) -> bool {
         let (input, state) = (self.input, self.input.state);
         let has_waited =
@@ -706,8 +722,8 @@ impl<'a> RatePlanner<'a> {
         cost.is_some_and(|cost| self.spare_tokens() - refill - self.view.spare_on_record > cost.percent(50))
     }
 
-    /// Whether to report the demand again, because regions divide the kept parts by demand. A region that
-    /// does not report may be left with half of an equal share.
+    /// Whether to report the demand again, because the lease that each region keeps in a partition is sized
+    /// by its demand. A region that does not report may be left with half of an equal share.
     fn must_claim_kept_part(&self) -> bool {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_scarce = self.burst + view.held_elsewhere.1 > view.whole.1.percent(50);
@@ -728,7 +744,8 @@ impl<'a> RatePlanner<'a> {
         let (input, whole) = (self.input, self.view.whole.1);
         let most = if self.is_slow { self.slow_idle_lease() } else { whole };
         let most = most.min(self.idle_lease());
-        // A small lease is soon full, and then loses refill that a denied caller's retry time counts on.
+        // A small lease is soon full and then loses refill, which the retry time given to a denied caller
+        // assumes.
         let is_promised = self.is_slow && input.denial_times.is_some() && state.level < input.largest_cost;
         let is_useless = is_promised || self.takes_tokens_only && self.spare_tokens() < input.largest_cost;
         let most = if is_useless { Tokens::ZERO } else { most }.max(self.burst_floor());
@@ -750,13 +767,14 @@ impl<'a> RatePlanner<'a> {
         state.pool.regions().len() > 1 && !state.is_cut_off && self.burst.is_positive()
     }
 
-    /// How far the record may be off without a report: by what the lease refills in this `time`.
+    /// By how many tokens the pool's record of the level may be wrong without a report: what the lease
+    /// refills in this `time`.
     fn error_max(&self, time: Micros) -> Tokens {
         self.rate.during(time).max(RECORD_ERROR_MAX)
     }
 
-    /// Whether the region's record makes the `remaining` that other regions answer too high, or too low by
-    /// more than this region's reserve.
+    /// Whether the pool's record of this region's level is so wrong that other regions answer with a wrong
+    /// `remaining`: too high, or too low by more than this region's reserve.
     fn is_record_stale(&self) -> bool {
         let state = self.input.state;
         // Leave out the reserve's refill. The record never includes it, so reports would never end.
@@ -767,7 +785,8 @@ impl<'a> RatePlanner<'a> {
         match self.assumed_level() {
             Some(promised) => self.input.doubts_level || error(promised) > error_max,
             // Other regions presume that the last reported demand has gone on spending, and would deny
-            // requests that fit. If demand exceeds the rate they claim instead, so no report is needed.
+            // requests that fit. If demand exceeds the rate, they ask for tokens instead, so no report is
+            // needed.
             None => {
                 self.is_record_relied_on()
                     && !self.view.is_contended
@@ -790,16 +809,16 @@ impl<'a> RatePlanner<'a> {
         (is_debt_stale || self.is_record_stale()).then(|| self.quiet_at())
     }
 
-    /// The most burst that an idle region keeps of a slow bucket. Little of it may be empty, since after a
-    /// minute no refund in another region can use that room.
+    /// The most burst that an idle region keeps of a slowly refilling bucket. Little of it may be without
+    /// tokens: after a minute, a refund in another region can no longer use that capacity.
     fn slow_idle_lease(&self) -> Tokens {
         let whole = self.view.whole.1;
         self.input.idle_stock(whole).min(self.spare_tokens() + whole.percent(IDLE_EMPTY_PERCENT))
     }
 
     /// The most burst that an idle region keeps: half of the pool, or enough for one request if that is more.
-    /// It keeps none if the request takes the whole pool, or over half of a slow bucket's: that much empty
-    /// burst would keep refunds out of the pool.
+    /// It keeps none if one request takes the whole pool, or over half of a slowly refilling one. That much
+    /// capacity without tokens would leave the pool no room for refunds.
     fn idle_lease(&self) -> Tokens {
         let (whole, cost) = (self.view.whole.1, self.input.largest_cost);
         let (half, request) = (whole.percent(50), cost - self.input.state.share.burst);
@@ -813,8 +832,8 @@ impl<'a> RatePlanner<'a> {
         self.input.last_demand.max(self.input.exchange.requested_at()) + after
     }
 
-    /// Whether the bucket lacks tokens for one request, and its lease will soon refill them. A denied
-    /// caller's retry time counts on that.
+    /// Whether the bucket lacks tokens for one request, and its lease will soon refill them. The retry time
+    /// given to a denied caller assumes that refill.
     fn is_refilling(&self) -> bool {
         let lacks = self.input.largest_cost - self.input.state.level;
         let is_coming =

@@ -18,7 +18,7 @@ impl<'a> LevelReport<'a> {
 
     pub(super) fn is_due(&self, tokens_may_come: bool) -> bool {
         let (input, state) = (self.input, self.input.state);
-        // A report would void the claim of the requests that wait.
+        // A report would cancel the region's request for the tokens that its callers wait for.
         let is_time = self.at.is_some_and(|at| at <= state.now) && !state.waiting().is_positive();
         is_time
             || input.has_refund
@@ -26,7 +26,7 @@ impl<'a> LevelReport<'a> {
             || debts::must_report(state, tokens_may_come)
     }
 
-    /// When to look again, unless the pool knows the level.
+    /// When to check again whether the report is due. `None` while the pool knows the level.
     pub(super) fn again_at(&self) -> Option<Micros> {
         let now = self.input.state.now;
         self.at.map(|at| if at > now { at } else { now + REPORT_WITHIN })

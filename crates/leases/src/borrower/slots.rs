@@ -2,8 +2,9 @@
 //! free without the daemon noticing, so a plan only says how many free slots to keep and to have, and the
 //! store works out the lease.
 //!
-//! The *stock* is the number of free slots that the region aims for. The *record* is its entry in the pool. A
-//! region is *starved* once it has been denying for a while.
+//! The *stock* is the number of free slots that the region aims for. The *record* is the pool's entry for the
+//! region's lease. A *claim* asks other regions to return slots. A region is *starved* once it has been
+//! denying for a while.
 //!
 //! | a region that | does |
 //! | --- | --- |
@@ -30,11 +31,12 @@ use quorate_quota::policy::SHORT_WINDOW_MAX;
 /// With a long window, a region keeps at most this percentage of the pool as free slots, unless its requests
 /// are larger.
 const STOCK_PERCENT: i64 = 10;
-/// With a short window and no other region using the bucket, this percentage of the pool may go unreported.
+/// If the window is short and no other region uses the bucket, a region may occupy slots up to this
+/// percentage of the pool without reporting them.
 const UNREPORTED_PERCENT: i64 = 10;
-/// A region counts as starved once it has been denying requests for this long.
+/// A region counts as short of slots (*starved*) once it has been denying requests for this long.
 const STARVED_AFTER: Micros = Micros::seconds(1);
-/// A starved region counts as overloaded if it gets this many requests per [`STARVED_AFTER`].
+/// A region that keeps denying counts as overloaded if it gets this many requests per [`STARVED_AFTER`].
 const OVERLOAD_REQUESTS: i64 = 4;
 /// A denied caller is expected to retry within this percentage of the window, plus [`RETRY_SLACK`]. The
 /// excess over 100 allows for clock drift and rounding.
@@ -46,9 +48,10 @@ const RETRY_SLACK: Micros = Micros::seconds(3);
 /// forgotten.
 const IDLE_CHECK_WITHIN: Micros = Micros::seconds(55);
 
-/// What the rules need to know of one sliding limit's bucket, at one moment.
+/// Plans the lease of one sliding-window bucket, from a snapshot of its state.
 struct SlotPlanner<'a> {
     input: &'a PlannerInput<'a>,
+    /// The bucket as the pool sees it.
     view: SlotView,
     /// The free slots that the region aims for, its reserve included.
     stock: Tokens,
@@ -79,8 +82,8 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let timers = [
         planner.awaits_retry().then_some(state.now + SERVED_WITHIN),
         planner.report_at(),
-        // The record frees slots later than the store, which can hide their reuse, so check again. With a
-        // window below `REPORT_WITHIN`, reused slots are free again by then.
+        // The pool's record frees slots later than the store does, which can hide their reuse, so check
+        // again. With a window below `REPORT_WITHIN`, reused slots are free again by then.
         (planner.reuses_slots() && planner.view.window > REPORT_WITHIN).then_some(state.now + REPORT_WITHIN),
         Some(planner.idle_at()),
         planner.transient_return_at(),
@@ -133,8 +136,8 @@ impl<'a> SlotPlanner<'a> {
         (self.input.state.share.burst + self.stock).percent(50).max(self.safe_level())
     }
 
-    /// Whether to keep slots that have just arrived until the denied caller retries. If starved regions
-    /// passed them on at once, none would ever use them.
+    /// Whether to keep slots that have just arrived until the denied caller retries. If regions that are all
+    /// short of slots passed them on at once, none would ever use them.
     fn awaits_retry(&self) -> bool {
         let input = self.input;
         self.view.has_turn
@@ -173,9 +176,9 @@ impl<'a> SlotPlanner<'a> {
         }
     }
 
-    /// The slots to claim from other regions in a plan that keeps this `lease`. Each lease request replaces
-    /// the previous claim, so it must repeat what waiting requests, an expected retry or a starved region
-    /// need.
+    /// The slots to ask of other regions in a plan that keeps this `lease`. Each lease request replaces the
+    /// previous claim. So it must repeat what is needed for waiting requests, for an expected retry, or
+    /// because this region keeps denying.
     fn claim(&self, lease: Tokens) -> Tokens {
         let (state, view) = (self.input.state, &self.view);
         if self.gives_up_occupied(lease) {
@@ -188,19 +191,19 @@ impl<'a> SlotPlanner<'a> {
         owed.max(retry).filter(|cost| state.level < *cost).unwrap_or_default().max(state.waiting())
     }
 
-    /// Whether keeping only `lease` slots gives occupied ones to a starved region, and too few are surely
-    /// free for the next request. The region then claims nothing, since a claim would first take those slots
-    /// back.
+    /// Whether keeping only `lease` slots hands occupied ones to a region that keeps denying, while too few
+    /// are certainly free for the next request here. This region then asks for nothing, since it would first
+    /// get those same slots back.
     fn gives_up_occupied(&self, lease: Tokens) -> bool {
         let (state, view) = (self.input.state, &self.view);
         let gives_occupied = view.owes && state.level < (view.leased - lease).or_zero();
         let free = (view.room + view.level_on_record.min(Tokens::ZERO)).or_zero() + view.spare_elsewhere.0;
-        // Requests that are charged already have no cost queued, and wait for their debt.
+        // A request that is already charged queues no cost. It waits for its debt to be covered.
         gives_occupied && state.queued_max.is_positive() && free < self.next_cost()
     }
 
-    /// The cost of the next request to serve. The pool grants a claim only in amounts of at least this many
-    /// slots.
+    /// The cost of the next request to serve. The pool grants claimed slots only in amounts of at least this
+    /// size.
     fn next_cost(&self) -> Tokens {
         Some(self.input.state.queued_max).filter(|cost| cost.is_positive()).unwrap_or(self.input.largest_cost)
     }
@@ -253,8 +256,8 @@ impl<'a> SlotPlanner<'a> {
         }
     }
 
-    /// The slots that a lease request would bring without other regions' help. They include a lease that the
-    /// pool still counts, but the store may have dropped.
+    /// The slots that a lease request would bring without other regions' help. They include any leased slots
+    /// that the pool still counts as held here, but the store may have dropped.
     fn available_at_once(&self) -> Tokens {
         let state = self.input.state;
         let is_doubted = state.is_lease_doubted();
@@ -313,8 +316,8 @@ impl<'a> SlotPlanner<'a> {
         })
     }
 
-    /// Claims slots for this starved region although none is free. A busy region reuses each of its slots
-    /// before others see it free, so waiting for a free one would never end.
+    /// Asks other regions for slots although none is free, because this region keeps denying. A busy region
+    /// reuses each of its slots before others see it free, so waiting for a free one would never end.
     fn claim_occupied(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_due = !input.exchange.has_asked() || state.now >= input.exchange.requested_at() + view.window;
@@ -325,7 +328,7 @@ impl<'a> SlotPlanner<'a> {
             .then(|| LeasePlan { shortfall: state.queued_max, ..self.keep(Tokens::MAX, Tokens::MAX) })
     }
 
-    /// By how many slots the region's record may be off without a report.
+    /// By how many slots the pool's record of this region may be wrong before the region must report.
     fn tolerance(&self) -> Tokens {
         let is_exact = self.view.is_shared
             || self.view.window > SHORT_WINDOW_MAX
@@ -357,8 +360,9 @@ impl<'a> SlotPlanner<'a> {
         is_busy && self.view.level_on_record < self.capacity()
     }
 
-    /// Whether any region's answers depend on this region's record. No other region counts on its reserve,
-    /// and a sole region reads its own record only to tell when a debt ends.
+    /// Whether any region's answers to callers depend on the pool's record of this region. No other region
+    /// counts on this region's reserve. If only one region serves, it reads its own record only to tell when
+    /// a debt ends.
     fn is_record_relied_on(&self) -> bool {
         let (state, view) = (self.input.state, &self.view);
         let is_beyond_reserve =
@@ -400,9 +404,9 @@ impl<'a> SlotPlanner<'a> {
         Some(if is_due_now { soonest } else { input.exchange.requested_at() + REPORT_WITHIN })
     }
 
-    /// Whether the record may miss used slots although no caller has come since the last lease request. That
-    /// happens if the request was lost, if callers waited for it, or if the region has forgotten what it
-    /// reported.
+    /// Whether the pool's record may miss occupied slots, although no caller has come since the last lease
+    /// request. That happens if the request was lost, if callers waited for it, or if the region has
+    /// forgotten what it reported.
     fn may_have_unreported_use(&self) -> bool {
         let input = self.input;
         let is_lost = input.exchange.is_overdue(input.state.now)
@@ -413,8 +417,8 @@ impl<'a> SlotPlanner<'a> {
             || self.view.ended.is_positive()
     }
 
-    /// Whether slots that the record counts as occupied may have freed and been taken again. The Raft clock
-    /// stands still without a leader, so a record can be late by any time.
+    /// Whether slots that the pool's record counts as occupied may have become free and been taken again. The
+    /// pool's clock stands still without a Raft leader, so a record can lag by any amount.
     fn is_record_late(&self) -> bool {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_occupied = view.level_on_record < self.capacity() && !state.denied.is_positive();
@@ -422,7 +426,7 @@ impl<'a> SlotPlanner<'a> {
     }
 
     /// Reports the level, or carries out a maintenance request. It does not report while requests wait, since
-    /// that would void their claim.
+    /// that would cancel the claim for their slots.
     fn report(&self) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
         if input.maintenance == Some(MaintenanceRequest::Return)
@@ -448,7 +452,8 @@ impl<'a> SlotPlanner<'a> {
         is_due.then(|| LeasePlan { demand: Rate::ZERO, ..self.keep(Tokens::ZERO, Tokens::MAX) })
     }
 
-    /// When [`Self::return_if_transient`] is due. `None` for long windows, whose leases the sweep returns.
+    /// When [`Self::return_if_transient`] is due. `None` for long windows, whose leases the background sweep
+    /// over idle leases returns.
     fn transient_return_at(&self) -> Option<Micros> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_leased = view.leased.is_positive() && view.window <= SHORT_WINDOW_MAX;

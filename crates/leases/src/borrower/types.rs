@@ -1,4 +1,5 @@
-//! The borrower's inputs and outputs, in the order of the protocol.
+//! The inputs and outputs of a borrower, which manages this region's lease of one bucket. They appear in the
+//! order in which a lease request uses them.
 
 use quorate_pool::{LeaseRetention, Pool, RegionId, Stamp, TurnBooking};
 use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
@@ -11,14 +12,15 @@ use quorate_quota::policy::Share;
 pub enum LeaseKind {
     /// A fraction of a token bucket.
     Rate,
-    /// An allotment of one window.
+    /// Tokens of a quota, to spend within one window.
     Quota,
     /// Slots of a sliding limit.
     Slots,
+    /// Concurrency slots of a `concurrent` limit.
     Permits,
 }
 
-/// A lease request that demand does not call for.
+/// A lease request that is sent for housekeeping, although callers' demand does not require one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaintenanceRequest {
     /// Confirms the lease, and fits it to the policy in force.
@@ -31,11 +33,11 @@ pub enum MaintenanceRequest {
 /// [`Borrower::consider`](super::Borrower::consider).
 #[derive(Clone, Copy, Debug)]
 pub struct BorrowerInput<'a> {
-    /// The local pool.
+    /// This region's copy of the replicated pool state.
     pub pool: &'a Pool,
     pub policy: u32,
     pub bucket: BucketId,
-    /// A quota's window, which the pool's clock may have yet to reach.
+    /// For a quota: the bucket's window. The pool's clock may not have reached it yet.
     pub window: Option<Window>,
     pub kind: LeaseKind,
     /// This region.
@@ -46,8 +48,8 @@ pub struct BorrowerInput<'a> {
     pub now: Micros,
     /// The estimated level in the store. A negative level is a debt.
     pub level: Tokens,
-    /// The overdraft that is available below `level`. Plans ask for the same with and without it, but it may
-    /// let a request pass.
+    /// How far the region may overdraw the bucket, beyond `level`. It does not change what plans ask for, but
+    /// it may let a request pass.
     pub overdraft: Tokens,
     /// The cost of all requests that are waiting or were just denied.
     pub queued: Tokens,
@@ -55,16 +57,17 @@ pub struct BorrowerInput<'a> {
     pub denied: Tokens,
     /// The largest cost of one queued request.
     pub queued_max: Tokens,
-    /// The time from sending a lease request to reading its record.
+    /// The usual time from sending a lease request to reading the pool's answer.
     pub rtt: Micros,
-    /// The time since the local pool applied its newest stamp.
+    /// The time since this region applied its newest log entry.
     pub stamp_age: Micros,
-    /// The store may have dropped a lease that was requested before this Raft time, because the region's
-    /// deadline passed there while the pool stood still.
+    /// Leases requested before this Raft time may be gone from the store, although the pool still counts
+    /// them. The region's liveness deadline passed on the store's clock while the pool's clock stood still.
     pub doubted_before: Micros,
-    /// The region reaches no majority, as far as it knows.
+    /// The region cannot reach a Raft majority, as far as it knows.
     pub is_cut_off: bool,
-    /// Ledgers are running out, so a bucket gets its first lease only for a request that needs it.
+    /// The pool is short of room for per-bucket ledgers, so a bucket gets its first lease only for a request
+    /// that needs it.
     pub saves_ledgers: bool,
 }
 
@@ -84,8 +87,8 @@ impl BorrowerInput<'_> {
         (self.queued - self.denied).or_zero()
     }
 
-    /// Whether callers want more than the bucket has. A debt of slots is no sign of that: it lasts a whole
-    /// window, and giving up occupied slots leaves one too.
+    /// Whether callers want more than the bucket has. A sliding limit's debt alone does not count as that: it
+    /// lasts a whole window, and also arises when the region gives up occupied slots.
     pub(super) fn falls_short(&self) -> bool {
         self.waiting() > if self.kind == LeaseKind::Slots { self.level.or_zero() } else { self.level }
     }
@@ -106,6 +109,7 @@ impl BorrowerInput<'_> {
 /// The result of [`Borrower::consider`](super::Borrower::consider).
 #[derive(Clone, Copy, Debug)]
 pub struct Decision {
+    /// The lease request to send now, if any.
     pub plan: Option<LeasePlan>,
     /// The level below which the bucket should be considered again.
     pub low_water: Tokens,
@@ -119,15 +123,17 @@ pub struct Decision {
     pub again_at: Micros,
 }
 
-/// The most that a region keeps. Rates are undiscounted.
+/// The most that a region keeps of a lease; it returns the rest. Rates are without the discount for clock
+/// drift.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseCeiling {
+    /// The most rate, burst and tokens to keep of a token bucket.
     Rate(ShrinkTarget),
     /// The level of a quota's bucket, reserve included.
     Quota(Tokens),
     /// The most slots to lease, and the most free slots to keep, the reserve's included.
     Slots(ShrinkTarget),
-    /// Leased permits. The store keeps those in use regardless.
+    /// The most permits (concurrency slots) to lease. The store keeps those in use regardless.
     Permits(Tokens),
 }
 
@@ -155,7 +161,7 @@ impl LeaseCeiling {
     }
 }
 
-/// The decision to send a lease request.
+/// What the next lease request gives up and asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasePlan {
     /// The most that the region keeps. The store stops using the rest before the request is sent.
@@ -165,8 +171,8 @@ pub struct LeasePlan {
     /// How many tenants each tenant in this demand counts as: see
     /// [`DemandMix::weighted`](quorate_pool::DemandMix::weighted).
     pub weight: u32,
-    /// The burst to lease, the level of a quota or sliding limit to reach, or the permits to have beyond
-    /// those in use.
+    /// What the region asks to have. For a token bucket it is the leased burst, for a quota or sliding limit
+    /// the level, and for a concurrency limit the number of unused permits.
     pub want: Tokens,
     /// The tokens that the region lacks. For a sliding limit it is the level needed, since only the store
     /// knows how many slots are free.
@@ -179,11 +185,13 @@ pub struct LeasePlan {
     pub asks_more: bool,
     /// The answer may bring tokens for requests that wait, or soon will.
     pub serves_waiting: bool,
-    /// The request moves tokens to callers that wait, here or elsewhere, and skips the usual spacing.
+    /// The lease request moves tokens to waiting callers, here or in another region, so it is sent without
+    /// the usual gap after the previous one.
     pub is_urgent: bool,
-    /// See [`SlotRequest::is_denying`](quorate_pool::SlotRequest::is_denying).
+    /// The region has been denying requests of a sliding limit for a while: see
+    /// [`SlotRequest::is_denying`](quorate_pool::SlotRequest::is_denying).
     pub is_denying: bool,
-    /// The turn to book or confirm, where regions take turns with a token bucket.
+    /// The turn to book or confirm, where regions take turns at holding a whole token bucket.
     pub booking: Option<TurnBooking>,
 }
 
@@ -209,17 +217,17 @@ impl LeasePlan {
     }
 }
 
-/// The store's answer after it has stopped using what the plan gives up.
+/// The state of a bucket in the store, after the store has stopped using what a lease plan gives up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreparedBucket {
     /// The level after shrinking.
     pub level: Tokens,
     /// Tokens that the store removed, which the region may return.
     pub returned: Tokens,
-    /// The leased burst that the store still uses. For an allotment: its total. For permits: those that the
-    /// region must report as held.
+    /// The leased burst that the store still uses. For a quota, it is the total of the window's allotment.
+    /// For a concurrency limit, it is the permits that the region must report as held.
     pub burst: Tokens,
-    /// The undiscounted leased rate that the store still uses.
+    /// The leased rate that the store still uses, without the discount for clock drift.
     pub rate: Rate,
     /// A sliding limit's occupied slots.
     pub forecast: Forecast,
@@ -239,17 +247,18 @@ pub struct RequestContext {
     /// The parts of their leases that regions keep in a partition. This region's own was passed to
     /// `Store::prepare`.
     pub keeping: LeaseRetention,
-    /// See [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
+    /// The stretch of the region's liveness that the lease belongs to, from which the request returns tokens:
+    /// see [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
     pub held_in: Option<Incarnation>,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,
-    /// See [`BorrowerInput::overdraft`].
+    /// How far the region may overdraw the bucket: see [`BorrowerInput::overdraft`].
     pub overdraft: Tokens,
     /// The daemon's clock, before anything is sent.
     pub now: Micros,
     /// The store's time as `prepare` read it.
     pub store_now: Micros,
-    /// The newest stamp that the local pool has applied.
+    /// The leader's timestamp on the newest log entry that this region has applied.
     pub seen: Stamp,
     /// The time since the local pool applied `seen`.
     pub age: Micros,
@@ -260,6 +269,7 @@ pub struct RequestContext {
 pub struct LeaseUpdate {
     /// The lease, with its rate discounted for drift.
     pub lease: Lease,
-    /// The request's round trip, for the region's average. `None` if the pool has added to an earlier answer.
+    /// How long the lease request took to be answered, for the region's average. `None` if the pool has added
+    /// to an earlier answer.
     pub waited: Option<Micros>,
 }

@@ -1,4 +1,5 @@
-//! Keeps a replica's copy of the customers. It changes in place, so the replica never holds two.
+//! Keeps a replica's copy of the customer table up to date, from the pieces that the region's main daemon
+//! (the *member*) writes to the store. The copy changes in place, so the replica never holds two.
 
 use super::{Digest, PieceIndex, RecentChanges, digest};
 use crate::messages::decode;
@@ -8,14 +9,15 @@ use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::StoreError;
 use quorate_store::link::{CustomersPart, ReplicaLink};
 
-/// The longest that reading pieces may delay the replica's next read of the member's publication.
+/// The longest that reading customers may delay the replica's next read of the member's periodic message.
 const STEP_MAX: Micros = Micros::millis(200);
 
 /// A replica's copy of the customers, and its progress in reading them from the store.
 #[derive(Debug)]
 pub(crate) struct CustomersReader {
     customer_map: Customers,
-    /// The member's session that `customer_map` and its revision come from. `None` while pieces are missing.
+    /// The nonce of the member's store session that `customer_map` comes from. `None` while pieces of the
+    /// table are missing.
     session: Option<u64>,
     /// Each piece's digest. `None` if the piece is unread, or has changed since it was read.
     digests: Vec<Option<Digest>>,
@@ -101,7 +103,7 @@ impl CustomersReader {
                 return Ok(true);
             }
             let bytes = store.read_customers_part(CustomersPart::Piece(piece)).await?;
-            // Another digest shows that the member is writing the next revision, and will announce it.
+            // A different digest means that the member is writing the next revision, and will announce it.
             let Some(content) = (digest(&bytes) == *listed).then(|| decode(&bytes)).flatten() else {
                 return Ok(false);
             };

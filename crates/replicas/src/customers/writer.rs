@@ -1,5 +1,6 @@
-//! Keeps the member's customers in the store. A *pass* writes the stale pieces of one revision, and their
-//! index.
+//! Writes the customer table to the store for replicas to read, in *pieces* by ranges of ids. A *pass* writes
+//! the pieces that have changed, and then an index of all of them. Between passes, changes travel in the
+//! *bulletin*, the main daemon's periodic message to its replicas.
 
 use super::{Digest, PieceIndex, RecentChanges, digest};
 use crate::messages::{PUBLISH_PERIOD, encode};
@@ -9,16 +10,18 @@ use quorate_quota::customers::{Customers, IdRanges};
 use quorate_store::link::{Bytes, CustomersPart, ReplicaLink};
 use quorate_store::{Session, StoreError};
 
-/// A pass begins once the customers have this many changes since the last one. Fewer travel only in the
-/// bulletins.
+/// The changed pieces are written to the store once the customers have this many new changes. Fewer changes
+/// travel only in the periodic message to replicas.
 const CHANGES_PER_PASS: u64 = 128;
-/// How long a pass may hold the next publication up.
+/// How long writing customers may delay the next periodic message to replicas.
 const STEP_MAX: Micros = Micros::millis(100);
-/// The pause after a pass, for each of its pieces. It keeps an import from filling the network with passes.
+/// After writing changed pieces, the writer pauses this long for each of them. That keeps an import of
+/// customers from saturating the network.
 const PAUSE_PER_PIECE: Micros = Micros::millis(4);
-/// After a new index, bulletins go on carrying the changes that it covers for this long.
+/// After a new index is written, the periodic messages go on carrying the changes that it covers for this
+/// long.
 const REPEAT_FOR: Micros = Micros::seconds(5);
-/// All pieces are written again this often, so that none expires.
+/// All pieces of the customer table are written again this often, so that none of their keys expires.
 const RENEW_EVERY: Micros = Micros::seconds(86_400);
 
 /// Writes the customers to the store, during one session.
@@ -31,13 +34,13 @@ pub(crate) struct CustomersWriter {
     /// The pieces that have changed since the last pass began, up to the revision `seen`.
     is_stale: Vec<bool>,
     seen: u64,
-    /// The customers that the current pass writes, and its remaining pieces.
+    /// The snapshot of the customers that is being written, and the pieces of it that are left to write.
     pass: Option<(Customers, Vec<usize>)>,
     /// How many pieces the current pass began with.
     pass_size: usize,
     /// The revision of the last index, and when it was written.
     indexed: Option<(u64, Micros)>,
-    /// Bulletins have the changes after this revision.
+    /// The periodic messages to replicas carry the changes after this revision.
     since: u64,
     pauses_until: Micros,
     renews_at: Micros,
@@ -61,7 +64,7 @@ impl CustomersWriter {
         }
     }
 
-    /// What the next bulletin says of the `customer_map`.
+    /// The latest changes of the `customer_map`, for the next periodic message to replicas.
     pub fn recent(&self, customer_map: &Customers) -> RecentChanges {
         let changes = customer_map.last_changes_since(self.since);
         RecentChanges {
@@ -72,7 +75,7 @@ impl CustomersWriter {
         }
     }
 
-    /// Goes on with a pass, or begins one if that is due.
+    /// Goes on writing changed pieces to the store, or begins to if that is due.
     pub async fn step(&mut self, store: &impl ReplicaLink, customer_map: &Customers) {
         let now = clock::now();
         self.note_changes(customer_map);

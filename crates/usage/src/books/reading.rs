@@ -1,4 +1,4 @@
-//! Reads quotas' buckets together with their counts of usage.
+//! Reads quotas' buckets from the store together with their usage counts, to check that the two agree.
 
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -12,17 +12,18 @@ use quorate_store::{RegionStore, StoreError, Take, UsageCharge};
 /// A quota's bucket and its count of usage in a region's store, in whole tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreBalance {
-    /// The region's total allotment.
+    /// All tokens that the pool has allotted to the region in this window.
     pub allotted: Tokens,
     pub used: Tokens,
-    /// What the region can spend without its overdraft, which no record shows.
+    /// The tokens that the region can still spend. This excludes its overdraft, which the pool's records do
+    /// not show either.
     pub level: Tokens,
     /// The tokens that are missing from the bucket beyond those `used`.
     pub drift: Tokens,
 }
 
-/// Reads the buckets of these statements, in calls of a bounded size. Skips buckets that cannot be checked
-/// now. `gaps` is the pool's record of what the store's current dataset lacks.
+/// Reads from the store the buckets that these `statements` are about, in calls of a bounded size. Skips
+/// buckets that cannot be checked now. `gaps` is the pool's record of the windows that the store has lost.
 ///
 /// # Errors
 /// The store has failed.
@@ -66,11 +67,12 @@ pub async fn read_buckets(
     Ok(all)
 }
 
-/// The tokens of a bucket's `shape` that went with a data loss, and so are no drift. `by_store` and `by_pool`
-/// say which of the two takes the reserve for lost.
+/// The tokens of a bucket that a data loss has taken, and whose absence is therefore expected. `by_store` and
+/// `by_pool` say whether the store and the pool consider the reserve lost.
 ///
-/// The store doubts more windows than the pool, since it allows for time that the cluster may have lost. A
-/// reserve that only the store takes for lost is therefore drift. The overdraft is in no books.
+/// The store considers more windows lost than the pool does, since it allows for cluster time having fallen
+/// behind. A reserve that only the store considers lost therefore counts as drift. The pool never counts the
+/// overdraft.
 fn written_off(shape: ReserveShape, by_store: bool, by_pool: bool) -> Tokens {
     let overdraft = if by_store { shape.overdraft } else { Tokens::ZERO };
     if by_pool { overdraft + shape.cap - shape.overdraft } else { overdraft }
@@ -85,7 +87,8 @@ fn reading_call(
     let (active, Statement { bucket, window, .. }) = (core.active(), statement);
     let policy = active.policy_of(statement.policy, bucket, Some(window.start))?;
     let for_store = policy.store_window(window, core.time())?;
-    // `local` takes from the bucket what it has admitted in an outage, and counts no usage for that.
+    // With `on_store_failure: local`, what was admitted in an outage is taken from the bucket, but not
+    // counted as usage.
     let is_in_step = policy.pooled && policy.policy.on_store_failure != OnStoreFailure::Local;
     let is_known = for_store.start != WindowStart::LongAgo && !core.time().has_left(window);
     (is_in_step && is_known && !active.awaits_store && !store.is_away(&bucket)).then_some(())?;

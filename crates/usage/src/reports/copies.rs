@@ -1,7 +1,9 @@
-//! Copies the store's unreported counts while reports do not keep up, so that they outlive its data.
+//! Keeps a *copy* of the store's unreported usage counts while reports to the log do not keep up, so that
+//! they survive if the store loses its data. There is one copy for each *dataset*: the store's data since it
+//! was last empty.
 //!
 //! Each report updates the copy, so its totals are at least as new as those of every report up to
-//! `current_through`. If the pool has a later report, as from a standby, nobody knows which total is right.
+//! `current_through`. If the pool has a later report, as from a standby, it is unknown which total is right.
 //! The copy is then dropped, since reporting an older total could undo a refund.
 
 mod files;
@@ -16,15 +18,16 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The memory of a count without its label.
+/// The memory that one copied usage count takes, apart from its label.
 const COUNT_BYTES: usize = 80;
-/// The `current_through` of a lost dataset's copy. No later report can make that copy outdated.
+/// The `current_through` that marks a copy of data which the store has lost. No later report can make such a
+/// copy outdated.
 const LOST_DATASET: ReportId = (u64::MAX, u64::MAX);
 
 /// A total with its encoded [`UsageLabel`](quorate_quota::usage::UsageLabel).
 type LabelledTotal = (i64, Arc<[u8]>);
 
-/// Unreported counts of one dataset. Clones are cheap.
+/// The copied unreported usage counts of one dataset of the store. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 struct DatasetCopy {
     dataset_id: u64,
@@ -69,7 +72,7 @@ impl DatasetCopy {
     }
 }
 
-/// The member's copies of the counts that the log lacks, by dataset.
+/// This daemon's copies of the usage counts that the log lacks, one for each dataset of the store.
 #[derive(Debug, Default)]
 pub(super) struct UnreportedCopies {
     /// Where the copies are saved. With `None` they end with the daemon.
@@ -89,7 +92,8 @@ impl UnreportedCopies {
         self.all.iter().map(|copy| copy.bytes).sum()
     }
 
-    /// The number of the last change, and that of the last one which the disk has taken or refused.
+    /// The number of the last change to the copies, and that of the last change whose write to disk has
+    /// finished or failed.
     pub(super) fn changes(&self) -> (u64, u64) {
         self.files.as_ref().map_or((0, 0), CopyFiles::changes)
     }
@@ -123,8 +127,8 @@ impl UnreportedCopies {
     }
 
     /// Drops the copies that are older than the `applied` report, and merges those of one dataset. Call this
-    /// once the region has joined in this `session` and named its dataset, so that no other session's report
-    /// is on its way.
+    /// once the region has joined in this `session` and reported its dataset's id, so that no other session's
+    /// report is on its way.
     pub(super) fn review(&mut self, applied: ReportId, session: Session) {
         let mut has_changed = false;
         for mut copy in std::mem::take(&mut self.all) {
@@ -149,8 +153,8 @@ impl UnreportedCopies {
         }
     }
 
-    /// Renews the copy of the store's dataset `dataset_id` with the `totals` that the report `id` has of it.
-    /// Call this for every report, before it is sent.
+    /// Updates the copy of dataset `dataset_id` to the `totals` in the report `id`. Call this for every
+    /// report, before it is sent.
     pub(super) fn follow(
         &mut self,
         dataset_id: u64,
@@ -169,8 +173,8 @@ impl UnreportedCopies {
         });
     }
 
-    /// Drops from the copy of the dataset `dataset_id` all but these `counts`, which are all that is
-    /// unreported.
+    /// Drops everything but these `counts` from the copy of dataset `dataset_id`. They must be all the counts
+    /// that are still unreported.
     pub(super) fn keep_only(&mut self, dataset_id: u64, counts: &[StoredCount]) {
         let Some((at, copy)) = self.copy_of(dataset_id) else { return };
         let unreported = std::collections::BTreeSet::from_iter(counts.iter().map(|count| count.bucket));
@@ -179,7 +183,8 @@ impl UnreportedCopies {
         self.change(CopyChange { copy: at, current_through: copy.current_through, counts });
     }
 
-    /// Adds later `counts` of the lost dataset `dataset_id`. The next review joins them with its copy.
+    /// Adds `counts` that were recovered from the lost dataset `dataset_id`. The next [`Self::review`] merges
+    /// them with its copy.
     pub(super) fn add_lost(&mut self, dataset_id: u64, counts: &[StoredCount]) {
         let mut copy = DatasetCopy { dataset_id, current_through: LOST_DATASET, ..DatasetCopy::default() };
         for count in counts {
@@ -191,7 +196,8 @@ impl UnreportedCopies {
         }
     }
 
-    /// A lost dataset, and at most `max` counts for its next report.
+    /// The id of a dataset that the store has lost, and at most `max` of its copied counts for the next
+    /// report.
     pub(super) fn of_lost_dataset(&self, max: usize) -> Option<(u64, Vec<StoredCount>)> {
         let copy = self.all.iter().find(|copy| copy.current_through == LOST_DATASET)?;
         let count = |(bucket, (total, label)): (&BucketId, &LabelledTotal)| StoredCount {

@@ -1,7 +1,8 @@
-//! Finds the store's keys of windows whose usage is final, so that they make room before they expire.
+//! Finds the store's keys of ended windows whose usage is *final* (no more can come), so that they can be
+//! deleted before they expire.
 //!
-//! Those windows' buckets are always deleted. Their counts are what a [restore](super::recount) bills from,
-//! so they are deleted only while the store is short of room.
+//! Those windows' buckets are always deleted. Their usage counts are needed to bill again after a
+//! [restore](super::recount), so they are deleted only while the store is short of room.
 
 use bytes::Bytes;
 use quorate_pool::{RegionId, Usage};
@@ -10,19 +11,22 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::usage::REPORT_WITHIN;
 use quorate_store::{CountStatus, StoredCount};
 
-/// The rows that one step looks at, and the time between steps.
+/// The most usage rows that one step of the search reads.
 const ROWS_PER_STEP: usize = 4_096;
+/// The time between two steps of the search.
 const STEP_GAP: Micros = Micros::millis(50);
 const RETRY_GAP: Micros = Micros::seconds(1);
-/// After a pass, the next waits this many times [`STEP_GAP`] for each step that it took. Without that pause
-/// passes would never stop, since windows with anchors end all the time.
+/// After a pass over the usage rows, the next waits this many times [`STEP_GAP`] for each step that it took.
+/// Without that pause passes would never stop, since customers' windows have their own start dates and so end
+/// all the time.
 const REST_FACTOR: i64 = 10;
 
-/// The progress in deleting the store's keys of final windows.
+/// The progress in deleting the store's keys of windows whose usage is final.
 #[derive(Debug, Default)]
 pub(super) struct EndedKeys {
-    /// The cluster times up to which ended windows have had their buckets deleted, and their counts.
+    /// Windows that ended by this cluster time have had their buckets deleted.
     buckets_until: Micros,
+    /// Windows that ended by this cluster time have had their usage counts deleted too.
     counts_until: Micros,
     pass: Option<EndedWindowsPass>,
     next_at: Micros,
@@ -44,8 +48,8 @@ impl EndedKeys {
         self.pass.map(|_| self.next_at)
     }
 
-    /// The next counts of the dataset `source` to mark as final, their status, and the pass as it will be
-    /// afterwards.
+    /// The next usage counts to mark as final in the store, the status to give them, and the state of the
+    /// pass afterwards. `source` is the region and the id of its store's data.
     pub(super) fn step(
         &mut self,
         usage: &Usage,

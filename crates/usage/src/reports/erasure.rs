@@ -1,5 +1,6 @@
-//! Deletes the counts of erased customers from the store and from the copies, since their labels have the
-//! name. `pool/apply/erase.rs` has all steps of an erasure.
+//! Deletes the usage counts of erased customers from the store and from the copies on disk, since their
+//! labels contain the customer's name. The region then *confirms* the erasure through the log.
+//! `pool/apply/erase.rs` has all steps of an erasure.
 
 use super::{ReportedDataset, UsageReports};
 use bytes::Bytes;
@@ -12,9 +13,11 @@ use quorate_store::{CountPage, CountStatus, KeyCursor, RegionStore, Session, Sto
 use tokio::task::JoinSet;
 
 
-/// The time before a search that has failed or come too early begins again.
+/// The time before a search for erased customers' counts is repeated, if it failed or ran while charges could
+/// still arrive.
 const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
-/// The time between two confirmations of one search, if the pool has not taken the first.
+/// The time before the region confirms a finished erasure again, if the pool has not applied the first
+/// confirmation.
 const CONFIRM_AGAIN_AFTER: Micros = Micros::seconds(1);
 
 /// One search of the store for the counts of erased customers. It covers all erasures up to `number`.
@@ -40,7 +43,7 @@ pub(super) struct Eraser {
 }
 
 impl Eraser {
-    /// The search to confirm with the next report, if any.
+    /// The finished search for erased customers' counts, if the next report should confirm it.
     pub(super) fn take_done(&mut self, session: Session) -> Option<ErasureSearch> {
         let is_due = std::mem::take(&mut self.is_confirmation_due);
         self.done.clone().filter(|search| is_due && search.session == session)
@@ -83,7 +86,8 @@ impl UsageReports {
         let Some(names) = pool.erasures().due_in(me).filter(|_| now >= self.eraser.next_at) else { return };
         let (number, known) = (pool.erasures().last(), pool.erasures().buckets_due_in(me).collect());
         drop(pool);
-        // Backlogs that wait for the store have the name too. Replicas send theirs soon after an outage.
+        // Charges that daemons still hold in memory contain the name too. Replicas send theirs soon after an
+        // outage.
         let has_just_resumed = !self.store_answered.is_within(super::USAGE_DELAY_MAX, now);
         let awaits_replicas =
             core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));
@@ -93,7 +97,8 @@ impl UsageReports {
         self.eraser.running.spawn(async move { delete(&store, &search.names, known).await.map(|()| search) });
     }
 
-    /// Makes an empty report, after which the pool takes no earlier one, and confirms the `search` with it.
+    /// Confirms a finished erasure search together with an empty usage report. After that report, the pool
+    /// accepts no earlier one.
     pub(super) fn confirm_erasures(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -110,7 +115,8 @@ impl UsageReports {
     }
 }
 
-/// Deletes all counts with these `names`. If the store cannot be searched, those of the `known` buckets go.
+/// Deletes all usage counts whose labels have these `names`. If the store cannot be scanned, it deletes only
+/// the counts of the `known` buckets.
 async fn delete(
     store: &impl RegionStore,
     names: &ErasedNames,

@@ -1,4 +1,6 @@
-//! Reports the region's [open estimates](quorate_quota::estimates), and follows what the pool books of them.
+//! Reports the region's [open estimates](quorate_quota::estimates): costs that were charged in advance, and
+//! whose actual amount the caller has yet to report. An estimate *lapses* if no such report comes. The pool
+//! *books* each estimate when it ends, and this module follows those bookings.
 
 use quorate_limiter::{Core, follow_booking};
 use quorate_pool::{EstimateReport, Pool, RegionId, UsageReport};
@@ -6,10 +8,11 @@ use quorate_quota::amount::Micros;
 use quorate_quota::estimates::{EstimateLabel, ReportedCost};
 use quorate_store::StoredCount;
 
-/// After an outage of the store or the daemon, no open estimate lapses for this long, so that its caller can
-/// report.
+/// After an outage of the store or the daemon, no estimated cost expires for this long, so that its caller
+/// can still report the actual cost.
 pub(super) const CALLERS_HEARD_WITHIN: Micros = Micros::seconds(30);
-/// The most ended estimates whose counts stay in the store. A restore books them again from those counts.
+/// Up to this many ended estimates keep their counts in the store. After a restore from a backup, the pool
+/// settles them again from those counts.
 const ENDED_KEPT: usize = 100_000;
 
 /// Builds the report on estimates from the `counts` that a usage report has read in the dataset `dataset_id`.
@@ -34,7 +37,8 @@ pub(super) fn report(
     (report != empty).then_some(report)
 }
 
-/// The bookings that the member has dealt with, and the counts that they have made obsolete.
+/// Follows the pool's settlements (*bookings*) of estimated costs, and collects the store's counts that they
+/// have made obsolete.
 #[derive(Debug, Default)]
 pub(super) struct EstimateBookings {
     /// The number of the last booking seen. `None` until the join, so that a replayed log books nothing anew.
@@ -43,7 +47,8 @@ pub(super) struct EstimateBookings {
 }
 
 impl EstimateBookings {
-    /// Takes in what the pool has booked for the region `me`, if that `has_joined`.
+    /// Handles the estimates that the pool has settled for the region `me` since the last call, if the region
+    /// `has_joined`.
     pub(super) fn follow(&mut self, core: &Core, pool: &Pool, me: RegionId, has_joined: bool) {
         let last = pool.last_estimate_booking();
         let seen = std::mem::replace(&mut self.seen, has_joined.then_some(last)).unwrap_or(last);
@@ -61,7 +66,7 @@ impl EstimateBookings {
         }
     }
 
-    /// The counts that can go once the log has the `reported` ones.
+    /// Takes the estimates' counts that can be deleted from the store once the log has the `reported` counts.
     pub(super) fn take_obsolete(&mut self, pool: &Pool, reported: &[StoredCount]) -> Vec<StoredCount> {
         let is_obsolete = |count: &&StoredCount| match EstimateLabel::decode(&count.label) {
             Some(EstimateLabel::CostReported(_, ReportedCost { until, .. })) => {

@@ -1,5 +1,6 @@
-//! Reports to the log what the member learns about *gaps*, the times for which usage may be missing: what
-//! became of replicas that may have held usage (their *fates*), and totals recovered after a data loss.
+//! Reports to the log what the region's main daemon (the *member*) learns about *gaps*, the times for which
+//! usage may be missing. It reports what became of replicas that may have held usage (their *fates*), and
+//! totals recovered after a data loss.
 
 use super::last_totals::{LastTotals, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
@@ -18,21 +19,21 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 
-/// The most replicas whose fates one report carries.
+/// One report says of at most this many replicas whether they have lost usage.
 const FATES_MAX: usize = 256;
 /// How long a member that stops waits to hear that its replicas have stopped too.
 const REPLICAS_GONE_WITHIN: Duration = Duration::from_secs(2);
-/// How long a region that leaves must have had nothing to report. This outlasts a request in flight, and the
-/// time until a silent replica is in doubt.
+/// How long a region that is leaving must have had no usage to report before its usage counts as complete.
+/// This outlasts a request in flight, and the time it takes to notice a silent replica.
 const QUIET_FOR: Micros = Micros::seconds(5);
 
-/// Makes the reports on gaps, and tracks the one in flight.
+/// Builds the reports about times for which usage may be missing, and tracks the one in flight.
 #[derive(Default)]
 pub(crate) struct GapReports {
     pub(crate) replicas: Arc<ReplicaUsage>,
     totals: LastTotals,
-    /// The id of a lost dataset whose recovered totals are on their way to the log, and the buckets still in
-    /// doubt.
+    /// The id of lost store data whose recovered usage totals are on their way to the log, and the buckets
+    /// whose usage may still be wrong.
     recovered: Option<(u64, Vec<BucketId>)>,
     seq: u64,
     sent: Option<SentGaps>,
@@ -41,6 +42,7 @@ pub(crate) struct GapReports {
     quiet_since: Option<Micros>,
 }
 
+/// A report about missing usage that the pool has yet to apply.
 struct SentGaps {
     id: ReportId,
     at: Micros,
@@ -49,7 +51,7 @@ struct SentGaps {
 }
 
 impl GapReports {
-    /// The next report on gaps, if there is news. Call this before the next report of `usage`.
+    /// The next report about missing usage, if there is news. Call this before the next report of `usage`.
     pub(crate) async fn next(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -76,8 +78,8 @@ impl GapReports {
         let mut fates = self.replicas.unreported_fates();
         fates.truncate(FATES_MAX);
         let recovered = self.recovered.clone().filter(|_| usage.copies.of_lost_dataset(1).is_none());
-        // The log of an older release cannot take the report yet. The unbilled list keeps the fates until
-        // then.
+        // The log of an older release cannot take the report yet. Until it can, the replicas stay on the
+        // store's unbilled list.
         if fates.is_empty() && recovered.is_none() || !region.pool().cluster().can_lease() {
             return None;
         }
@@ -104,7 +106,8 @@ impl GapReports {
         }
     }
 
-    /// Tells the replicas' host and the metrics which gaps the log has.
+    /// Tells the task that serves the replicas, and the metrics, for which times the log records missing
+    /// usage.
     fn publish_gaps(&self, region: &Region<impl Log, impl RegionStore>) {
         let (core, pool) = (region.core(), region.pool());
         let own = pool.usage_gaps().all().filter(|gap| gap.region == *region.name());
@@ -121,7 +124,8 @@ impl GapReports {
         }
     }
 
-    /// Whether the log has all usage of a region that leaves, or a gap for it, and no more can come.
+    /// Whether a region that is leaving has reported all its usage to the log, or reported it as missing, and
+    /// no more can come.
     pub(crate) async fn has_reported_all(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -167,7 +171,8 @@ impl GapReports {
         }
     }
 
-    /// Builds a stopping daemon's last report from its remembered answers, because the store is away.
+    /// Builds a stopping daemon's last usage report from the totals that the store last answered, because the
+    /// store is unreachable now.
     fn last_report(
         &self,
         region: &Region<impl Log, impl RegionStore>,

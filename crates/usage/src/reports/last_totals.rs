@@ -1,7 +1,8 @@
-//! Recovers the usage that a store had not reported when it lost its data, from the daemons' last answers.
+//! Recovers the usage that a store had not reported when it lost its data. The store answers each charge with
+//! the bucket's usage total, and every daemon remembers its last such *answers*.
 //!
-//! That needs the member and all replicas to outlive the data, and a single Redis, whose clock orders the
-//! answers. Otherwise the gap stays as it is.
+//! That works only if the region's main daemon (the *member*) and all replicas outlive the data, and with a
+//! single Redis, whose clock orders the answers. Otherwise the usage stays recorded as possibly missing.
 
 use super::of_replicas::ReplicaUsage;
 use bytes::Bytes;
@@ -19,34 +20,35 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How often the member asks its store for the age of the oldest unreported count.
 const POLL_EVERY: Micros = Micros::seconds(1);
-/// The daemons' estimates of the store's clock agree this well.
+/// The most by which the daemons' estimates of the store's clock differ.
 const CLOCK_ERROR: Micros = Micros::millis(50);
-/// A member that finds existing data has heard of all its replicas, running or not, after this time.
+/// A member that starts on existing Redis data has heard of all its replicas, running or not, after this
+/// time.
 const REPLICAS_HEARD_WITHIN: Micros = Micros::seconds(4);
 /// After a store has lost its data, the answers that it had already sent arrive within this time.
 pub const ANSWERED_WITHIN: Micros = Micros::millis(500);
-/// How long the member waits for its replicas' answers.
+/// After a data loss, how long the member waits for its replicas to send the usage totals that they remember.
 const COLLECTED_WITHIN: Micros = Micros::seconds(8);
-/// A store that runs a call late has also run its refund within this time.
+/// If the store runs a call after its sender gave up on it, the refund that undoes it follows within this
+/// time.
 const REFUNDED_WITHIN: Micros = Micros::seconds(1);
 
-/// What the member last knew of a session's dataset, in case the store loses it. Times are on the store's
-/// clock.
+/// What the member last knew of the store's data, in case the store loses it. Times are on the store's clock.
 #[derive(Clone, Copy, Debug)]
 struct WatchedDataset {
     session: Session,
     epoch: u64,
-    /// Answers before this time went to an earlier daemon, so this one lacks them.
+    /// Usage totals from before this time were answered to an earlier daemon, so this one lacks them.
     since: Micros,
     /// The log has every count as it was at this time, or later.
     reported_until: Micros,
-    /// When the store last answered the member's question.
+    /// When the store last answered the member's poll for unreported counts.
     alive_at: Micros,
     /// At `alive_at` the member knew of every replica that could charge.
     knew_replicas: bool,
 }
 
-/// The last totals of a dataset that the log may lack.
+/// The last usage totals of lost store data, which the log may lack.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredTotals {
     pub dataset_id: u64,
@@ -55,7 +57,7 @@ pub(super) struct RecoveredTotals {
     pub doubted: Vec<BucketId>,
 }
 
-/// Watches the store's dataset, to recover its last totals if it is lost.
+/// Watches the store's data, to recover its last usage totals if it is lost.
 #[derive(Default)]
 pub(super) struct LastTotals {
     watched: Option<WatchedDataset>,
@@ -65,12 +67,13 @@ pub(super) struct LastTotals {
 }
 
 impl LastTotals {
-    /// Whether totals of lost data may still come.
+    /// Whether usage totals of lost data may still come from replicas.
     pub(super) fn are_awaited(&self) -> bool {
         self.lost.is_some()
     }
 
-    /// Follows the store's sessions. Returns the totals of lost data once all daemons have told theirs.
+    /// Watches for a loss of the store's data. Returns the recovered usage totals once all daemons have sent
+    /// the ones that they remember.
     pub(super) async fn step(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
@@ -85,7 +88,7 @@ impl LastTotals {
         self.watch(region, replicas, (session, epoch), now).await;
         let (lost, noticed) = self.lost.filter(|(_, noticed)| now >= *noticed + ANSWERED_WITHIN)?;
         let answers = replicas.answers(lost.session.dataset_id, lost.reported_until);
-        // Another daemon may have had the data in an epoch between the two.
+        // Another daemon may have used the lost data in an epoch between its epoch and the current one.
         let is_successor = lost.epoch + 1 == epoch;
         if answers.is_some() || !is_successor || now >= noticed + COLLECTED_WITHIN {
             self.lost = None;
@@ -93,7 +96,8 @@ impl LastTotals {
         recover(region, &lost, answers.filter(|_| is_successor)?)
     }
 
-    /// The totals of the present data, for a member that stops while its store is away.
+    /// The remembered usage totals of the store's current data, for a member that stops while its store is
+    /// unreachable.
     pub(super) fn of_present_dataset(
         &self,
         region: &Region<impl Log, impl RegionStore>,
@@ -143,8 +147,8 @@ impl LastTotals {
     }
 }
 
-/// Merges the member's own answers with `all` those of its replicas. `None` unless they reach back far
-/// enough.
+/// Merges the usage totals that the member remembers with `all` those of its replicas. `None` unless they
+/// reach back to the last complete report.
 fn recover(
     region: &Region<impl Log, impl RegionStore>,
     of: &WatchedDataset,
@@ -159,11 +163,11 @@ fn recover(
     (of.knew_replicas && since <= of.reported_until).then(|| merge(of, all, label_of))
 }
 
-/// Takes the latest total of each count. A settlement sends no label, so its count gets the `label_of` its
-/// row.
+/// Takes the latest total of each usage count. A call that settles an earlier charge carries no label, so
+/// `label_of` finds one from the bucket's usage row.
 ///
-/// A Redis that crashes may have run a call without answering it, so the rows that were being charged stay in
-/// doubt.
+/// A Redis that crashes may have run a call without answering it. So the buckets that were being charged are
+/// still listed as possibly wrong.
 fn merge(
     of: &WatchedDataset,
     all: Vec<Answers>,
@@ -185,7 +189,7 @@ fn merge(
     for (bucket, last) in latest.iter_mut().filter(|(_, last)| last.label.is_empty()) {
         last.label = label_of(*bucket).unwrap_or_default();
     }
-    // If the store has outlived a failed call, a total may include that, and lack its refund.
+    // If the store ran on after a failed call, a total may include that call's charge, and lack its refund.
     let alive_at = of.alive_at.max(answered_at);
     let outlived = failures.iter().filter(|(_, at)| *at + CLOCK_ERROR < alive_at).map(|(bucket, _)| *bucket);
     let is_unusable = |last: &LastAnswer| last.is_order_unknown || last.label.is_empty();

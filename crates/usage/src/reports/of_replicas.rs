@@ -1,5 +1,9 @@
-//! What a member knows about the usage of its replicas. The task that hosts them shares it with the lease
-//! loop.
+//! What the region's main daemon (the *member*) knows about usage that its replicas may hold only in memory.
+//! The *host*, the task that serves the replicas, shares it with the lease loop.
+//!
+//! Each replica has an *entry* (an id) on the store's *unbilled list*. Its *fate* says whether it is silent,
+//! has ended with usage, or has delivered all of it. A *gap* is a record in the log that usage may be
+//! missing.
 
 use quorate_pool::ReplicaFate;
 use quorate_quota::amount::Micros;
@@ -8,11 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// The most replicas whose charges are remembered.
+/// The most replicas for which the member remembers until when they may have charged the store.
 const CHARGING_MAX: usize = 16_384;
 
-/// What the member knows of usage that its replicas may hold. The replicas' host writes it, and the reports
-/// read it.
+/// What the member knows of usage that its replicas may hold. The task that serves the replicas writes it,
+/// and the usage reports read it.
 #[derive(Debug, Default)]
 pub struct ReplicaUsage {
     state: Mutex<ReplicaUsageState>,
@@ -21,18 +25,21 @@ pub struct ReplicaUsage {
 
 #[derive(Debug, Default)]
 struct ReplicaUsageState {
-    /// The fates that the log has yet to hear, by entry on the unbilled list.
+    /// What became of replicas that may have held usage, as far as the log has yet to hear it. The key is the
+    /// replica's id on the unbilled list.
     unreported_fates: BTreeMap<u64, ReplicaFate>,
-    /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
+    /// The replicas for which the log records possibly missing usage, by their ids on the unbilled list, and
+    /// whether that record is still open-ended.
     gaps_in_log: BTreeMap<u64, bool>,
     is_in_doubt: bool,
     /// By dataset and replica: the store time until which it may have charged that dataset.
     charging: BTreeMap<(u64, u64), Micros>,
-    /// By replica: its last answers from a dataset that was lost.
+    /// By replica: the last usage totals that it saw before the store lost its data.
     answers: BTreeMap<u64, Answers>,
 }
 
-/// A stopping member's question whether its replicas have gone, and the host's answer.
+/// A stopping member's question whether its replicas have stopped too, and the answer from the task that
+/// serves them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Departure {
     #[default]
@@ -43,26 +50,29 @@ enum Departure {
     },
 }
 
-/// The host's side.
+/// The methods for the task that serves the replicas.
 impl ReplicaUsage {
     /// Queues for the log what became of the replica with this `entry` on the unbilled list.
     pub fn report_fate(&self, entry: u64, fate: ReplicaFate) {
         self.state().unreported_fates.insert(entry, fate);
     }
 
-    /// Whether no fate of this `entry` is waiting for the log.
+    /// Whether the log has heard everything that was queued about the replica with this `entry` on the
+    /// unbilled list.
     #[must_use]
     pub fn is_fate_reported(&self, entry: u64) -> bool {
         !self.state().unreported_fates.contains_key(&entry)
     }
 
-    /// The entries of the unbilled list that have a gap in the log, and whether that gap is open.
+    /// The replicas for which the log records possibly missing usage, by their ids on the unbilled list, and
+    /// whether that record is still open-ended.
     #[must_use]
     pub fn gaps_in_log(&self) -> BTreeMap<u64, bool> {
         self.state().gaps_in_log.clone()
     }
 
-    /// While a replica's fate is in doubt, no window becomes final.
+    /// Sets whether some replica may hold usage that the store lacks. While one may, no window's usage
+    /// becomes final.
     pub fn set_in_doubt(&self, is_in_doubt: bool) {
         self.state().is_in_doubt = is_in_doubt;
     }
@@ -77,7 +87,8 @@ impl ReplicaUsage {
         charging.insert((dataset_id, replica), until);
     }
 
-    /// Keeps a replica's last `answers` from a lost dataset, if it may have charged that dataset.
+    /// Keeps the last usage totals that a replica saw before a data loss (`answers`), if it may have charged
+    /// the lost data.
     pub fn add_answers(&self, replica: u64, answers: Answers) {
         let mut state = self.state();
         if state.charging.contains_key(&(answers.dataset_id, replica)) {
@@ -85,7 +96,7 @@ impl ReplicaUsage {
         }
     }
 
-    /// Whether the member stops, and waits to hear whether its replicas have gone.
+    /// Whether the member is stopping, and waits to hear whether its replicas have stopped too.
     #[must_use]
     pub fn is_departure_asked(&self) -> bool {
         *self.departure.borrow() == Departure::Asked
@@ -102,7 +113,7 @@ impl ReplicaUsage {
     }
 }
 
-/// The lease loop's side.
+/// The methods for the lease loop.
 impl ReplicaUsage {
     pub(super) fn unreported_fates(&self) -> Vec<(u64, ReplicaFate)> {
         self.state().unreported_fates.iter().map(|(entry, fate)| (*entry, *fate)).collect()
@@ -121,8 +132,8 @@ impl ReplicaUsage {
         state.is_in_doubt || !state.unreported_fates.is_empty()
     }
 
-    /// The last answers of all replicas that may have charged `dataset_id` after this store time. `None`
-    /// while any replica's are missing.
+    /// The last usage totals seen by all replicas that may have charged `dataset_id` after this store time.
+    /// `None` while any replica's totals are missing.
     pub(super) fn answers(&self, dataset_id: u64, after: Micros) -> Option<Vec<Answers>> {
         let state = self.state();
         let charging = state
@@ -134,15 +145,15 @@ impl ReplicaUsage {
         charging.map(|((_, replica), _)| of(replica)).collect()
     }
 
-    /// Forgets all answers, and all replicas but those that may have charged `dataset_id` after this store
-    /// time.
+    /// Forgets all usage totals sent by replicas. Also forgets the replicas, except those that may have
+    /// charged `dataset_id` after this store time.
     pub(super) fn forget_before(&self, dataset_id: u64, time: Micros) {
         let mut state = self.state();
         state.charging.retain(|(of, _), until| *of == dataset_id && *until > time);
         state.answers.clear();
     }
 
-    /// Asks the host whether all replicas have gone.
+    /// Asks the task that serves the replicas whether all of them have stopped.
     pub(super) async fn are_gone(&self) -> bool {
         self.departure.send_replace(Departure::Asked);
         let mut departure = self.departure.subscribe();

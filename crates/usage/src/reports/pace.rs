@@ -1,29 +1,31 @@
-//! When the next report is due, and how many counts it takes.
+//! When the region's next usage report is due, and how many of the store's per-bucket usage counts it takes.
 //!
-//! A count waits for a second, so that a busy bucket is reported only that often. Reports follow each other
-//! as fast as counts reach that age, up to [`COUNTS_PER_SECOND`].
+//! A changed count waits for a second, so that a busy bucket is reported only that often. Reports follow each
+//! other as fast as counts reach that age, up to [`COUNTS_PER_SECOND`].
 
 use quorate_quota::amount::Micros;
 use quorate_store::StoredCount;
 
-/// How long a count waits for its report.
+/// How long a changed usage count waits before it is reported.
 pub(super) const REPORT_GAP: Micros = Micros::seconds(1);
-/// The most counts that a region reports in a second.
+/// The most usage counts that a region reports in a second.
 const COUNTS_PER_SECOND: i64 = 30_000;
-/// The usual number of counts in a report. Applying one holds the pool up, so reports grow towards
-/// `COUNTS_MAX` only if the log is slow to answer.
+/// The usual cap on the usage counts in one report. Applying a report blocks the pool, so reports grow
+/// towards `COUNTS_MAX` only if the log is slow to answer.
 pub(super) const COUNTS_USUAL: usize = 1_500;
+/// The most usage counts in one report.
 pub(super) const COUNTS_MAX: usize = 4_500;
-/// The most bytes of labels in one report.
+/// The most bytes of labels, which name each count's bucket and window, in one usage report.
 const LABEL_BYTES_MAX: usize = 512 * 1_024;
 /// Reports are behind if a count has waited for this long.
 const BEHIND_AFTER: Micros = Micros::millis(1_500);
 
+/// Schedules and sizes the usage reports.
 #[derive(Debug)]
 pub(super) struct ReportPace {
     /// When the next report is due.
     due: Micros,
-    /// Since when the oldest count that the last report had no room for has been waiting.
+    /// If the last report had no room for some counts: since when the oldest of them has been waiting.
     waiting_since: Option<Micros>,
     /// The most counts that the next report takes.
     counts: usize,
@@ -76,7 +78,7 @@ impl ReportPace {
         is_whole
     }
 
-    /// Notes how long the log `took` for a report.
+    /// Sizes the next report by how long the log `took` to apply the last one.
     pub(super) fn confirm(&mut self, took: Micros) {
         let meanwhile = usize::try_from(took.mul_div(COUNTS_PER_SECOND, REPORT_GAP.0).0).unwrap_or(0);
         self.counts = if self.has_more() { meanwhile.clamp(COUNTS_USUAL, COUNTS_MAX) } else { COUNTS_USUAL };

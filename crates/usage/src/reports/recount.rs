@@ -1,6 +1,7 @@
-//! After a restore, searches the store for usage that the backup lacks, and reports it again.
+//! After the cluster is restored from a backup, searches the store for usage counts that the backup lacks,
+//! and reports them again (the *recount*).
 //!
-//! These reports take the place of the usual ones, and make no window final.
+//! These reports take the place of the usual ones, and declare no window's usage final.
 
 use super::by_period;
 use super::pace::{COUNTS_USUAL, keep_within_budget};
@@ -24,14 +25,17 @@ pub(super) struct Recount {
     epoch: u64,
     /// How far the search has come. The pool has every count before this cursor.
     position: RecountCursor,
-    /// The store has dropped counts of windows that are not final in the backup.
+    /// The store has already deleted usage counts of windows that are not final in the backup, so the recount
+    /// is incomplete.
     lacks_counts: bool,
     sent: Option<SentRecount>,
 }
 
+/// How far the scan of the store's usage counts has come.
 #[derive(Clone, Copy, Debug)]
 enum RecountCursor {
     At(KeyCursor),
+    /// The scan is over. `is_whole` is false if the store refused to be scanned.
     End { is_whole: bool },
 }
 
@@ -41,6 +45,7 @@ impl Default for RecountCursor {
     }
 }
 
+/// A report of recounted usage that the pool has yet to apply.
 #[derive(Clone, Copy, Debug)]
 struct SentRecount {
     seq: u64,

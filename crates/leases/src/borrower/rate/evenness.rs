@@ -1,4 +1,4 @@
-//! Keeps an idle lease as full as the rest of its bucket.
+//! Shrinks an idle lease of a token bucket until it is as full, in proportion, as the rest of the bucket.
 //!
 //! Each part of a bucket refills at its own fraction of the rate, and a part that is full loses its refill.
 //! So the parts refill like one bucket only if they become full together.
@@ -8,7 +8,8 @@ use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
 
-/// A lease is left alone if its own refill makes up the difference within this time.
+/// A lease that is fuller or emptier than the rest of the bucket is left alone if its own refill covers the
+/// difference within this time.
 const EVENS_ITSELF_WITHIN: Micros = Micros::seconds(1);
 /// A full lease that shrinks keeps room for one request, if that takes at most this percentage of the pool.
 const SMALL_REQUEST_PERCENT: i64 = 25;
@@ -20,7 +21,7 @@ impl RatePlanner<'_> {
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
     }
 
-    /// When [`Self::even_out`] is due. `None` while the lease is even enough.
+    /// When [`Self::even_out`] is due. `None` while the lease is about as full as the rest of the bucket.
     pub(super) fn even_out_at(&self) -> Option<Micros> {
         self.even_lease().map(|_| self.quiet_at())
     }
@@ -30,13 +31,13 @@ impl RatePlanner<'_> {
         self.input.last_demand.max(self.input.exchange.requested_at()) + UNEVEN_FOR
     }
 
-    /// The burst and level to keep, so that the lease is as full as the rest of the bucket. `None` if it
-    /// nearly is.
+    /// The burst and level to keep, so that the lease is as full as the rest of the bucket. `None` if it is
+    /// already nearly as full.
     fn even_lease(&self) -> Option<(Tokens, Tokens)> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_promised =
             input.denial_times.is_some() && state.share.burst + self.burst >= input.largest_cost;
-        // Where demand exceeds the rate, claims move the leases.
+        // Where demand exceeds the rate, the regions' requests for more move the leases anyway.
         let is_contended = view.is_contended && view.is_shared && !self.is_slow;
         if state.is_cut_off
             || state.debt().is_positive()

@@ -1,47 +1,51 @@
-//! Keeps the share of a *light* region: one that asks for less than its part of a bucket that others flood.
+//! Sizes the lease of a *light* region: one whose demand is below its fair share of a token bucket, while
+//! other regions ask for more than the bucket's rate.
 //!
-//! A lease of just its average demand would run empty by chance, and a larger one would overflow, which takes
-//! rate from the flood. So the region goes by its level. It reports more than its demand when its bucket is
-//! half empty, and gives back to a little less when that is nearly full.
+//! A lease of just its average demand would run empty by chance. A larger one would overflow, and waste rate
+//! that the other regions need. So the region goes by its level. It reports more than its demand when its
+//! bucket is half empty, and shrinks the lease to a little under its demand when the bucket is nearly full.
 
 use super::{REPORT_EVERY, RatePlanner};
 use crate::borrower::planner_input::IDLE_AFTER;
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros, Rate, Tokens};
 
-/// The percentages of its real demand that a light region reports when its bucket is full, half full and
-/// empty.
+/// The percentage of its real demand that a low-demand region reports when its bucket is nearly full.
 const IF_FULL_PERCENT: i64 = 98;
+/// The percentage of its real demand that a low-demand region reports when its bucket is half full.
 const IF_HALF_PERCENT: i64 = 110;
+/// The percentage of its real demand that a low-demand region reports when its bucket is empty.
 const IF_EMPTY_PERCENT: i64 = 160;
 /// A bucket that is filled to this percentage is about to overflow, and so to lose refill.
 const FULL_PERCENT: i64 = 85;
-/// Requests come in clusters, so the bucket should hold `CLUSTER_REQUESTS`. That is limited to a rate of
-/// `CLUSTER_FACTOR` times the demand, and to `CLUSTER_PERCENT` of the pool.
+/// Requests come in clusters, so the lease should have room for this many at once.
 const CLUSTER_REQUESTS: i64 = 3;
+/// Room for a cluster of requests may take a leased rate of at most this many times the demand.
 const CLUSTER_FACTOR: i64 = 4;
+/// Room for a cluster of requests may take at most this percentage of the pool.
 const CLUSTER_PERCENT: i64 = 25;
-/// With `yield` or `fair_by`, a lease keeps room for one large request for this long after the last, if that
-/// takes at most `ONE_REQUEST_PERCENT` of the pool. The first few requests show no rate.
+/// With `yield` or `fair_by`, a lease keeps room for one large request for this long after the last one. The
+/// first few requests are too few to estimate a rate.
 const ONE_REQUEST_FOR: Micros = IDLE_AFTER;
+/// Room for one large request is kept only if it takes at most this percentage of the pool.
 const ONE_REQUEST_PERCENT: i64 = 50;
 /// The least percentage of the lease that is worth giving back.
 const TRIM_PERCENT: i64 = 3;
-/// How often a light region checks its level, since no event tells that the bucket has filled.
+/// How often a low-demand region checks its level, since no event signals that the bucket has filled.
 pub(super) const CHECK_EVERY: Micros = Micros::millis(200);
 
 impl RatePlanner<'_> {
-    /// The demand that a light region reports to get the lease that it needs now, and the
+    /// The demand that a low-demand region reports to get the lease that it needs now, and its
     /// [`LeasePlan::weight`].
     pub(super) fn demand_if_light(&self) -> (Rate, u32) {
         let (input, state, (rate, burst)) = (self.input, self.input.state, self.view.whole);
         let to_hold = |tokens: Tokens| state.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
         let for_cluster = to_hold(input.cost_of_requests(CLUSTER_REQUESTS) - state.share.burst);
-        // The first requests show too little of their rate.
+        // The first requests are too few to show their rate.
         let most =
             if input.denial_times.is_some() { Rate::MAX } else { input.demand.mul_div(CLUSTER_FACTOR, 1) };
         let floor = for_cluster.min(most).max(to_hold(self.useful_burst_min()));
-        // Beside a flood that leaves no spare tokens, a lease that cannot hold one request serves none.
+        // While other regions leave no spare tokens, a lease that cannot hold one request serves none.
         let for_one = to_hold(input.largest_cost.percent(IF_HALF_PERCENT) - state.share.burst);
         let is_expected = state.queued.is_positive() || state.now < input.last_demand + ONE_REQUEST_FOR;
         let is_worth_it = input.mix.is_some() && is_expected && for_one <= rate.percent(ONE_REQUEST_PERCENT);
@@ -77,8 +81,8 @@ impl RatePlanner<'_> {
         self.input.state.level >= (self.input.state.share.burst + self.burst).percent(FULL_PERCENT)
     }
 
-    /// Returns what a light region's lease would lose to overflow, and repeats its demand before the pool
-    /// forgets it.
+    /// Returns the part of a low-demand region's lease that would overflow, and repeats its demand before the
+    /// pool forgets it.
     pub(super) fn trim_light_lease(&self) -> Option<LeasePlan> {
         let (input, needed) = (self.input, self.view.due.max(self.burst_floor()));
         let is_surplus =

@@ -1,4 +1,6 @@
-//! Plans the lease of a token bucket where [one region serves](quorate_pool::TargetStock).
+//! Plans the lease of a token bucket in a cluster where [only one region serves](quorate_pool::TargetStock).
+//! The region holds all the rate, but only a *stock* of the tokens. *Empty burst* is capacity without tokens,
+//! and *full burst* is capacity with them.
 //!
 //! | when | the region |
 //! | --- | --- |
@@ -28,7 +30,8 @@ impl RatePlanner<'_> {
         }
         let confirm =
             || (input.has_refund || input.maintenance.is_some()).then(|| self.keep_all_without_demand());
-        // A change may have left the pool tokens, which come with the answer or the request after it.
+        // A policy change may have left tokens in the pool. They come with this answer or with the next
+        // request.
         let fit = self.fit_lowered_limit().map(|plan| {
             let is_awaited = self.waiting_deficit().is_positive();
             LeasePlan { serves_waiting: is_awaited, is_urgent: is_awaited, ..plan }
@@ -48,7 +51,8 @@ impl RatePlanner<'_> {
         (self.input.state.share.burst + stock.usual.min(self.burst)).percent(50).max(self.safe_level())
     }
 
-    /// The lowest level at which the reserve's own rate is good enough, without a leased rate.
+    /// The lowest level at which the reserve's own rate is enough. Below it, the region leases the pool's
+    /// rate.
     fn unleased_level(&self) -> Tokens {
         let reserve = self.input.state.share.burst;
         reserve - unleased_lack_max(reserve + self.view.whole.1)
@@ -84,7 +88,8 @@ impl RatePlanner<'_> {
         })
     }
 
-    /// Asks for the rate and the empty burst that the pool still holds, once the bucket is in use.
+    /// Once the bucket is in use, asks for what the pool still holds of the rate, and of the capacity without
+    /// tokens.
     fn lease_unheld_part(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
         let is_in_use =
@@ -96,8 +101,8 @@ impl RatePlanner<'_> {
         })
     }
 
-    /// Returns the tokens that an idle region holds beyond its stock. If callers spend them meanwhile, the
-    /// emptied burst stays with the region, because answers assume a full pool.
+    /// Returns the tokens that an idle region holds beyond its target stock. If callers spend them meanwhile,
+    /// the emptied capacity stays with the region, because answers to callers assume a full pool.
     fn return_surplus(&self, stock: TargetStock) -> Option<LeasePlan> {
         let (input, state) = (self.input, self.input.state);
         let is_idle = state.now >= self.idle_at()

@@ -1,4 +1,6 @@
-//! Regions take turns with a bucket whose equal parts would be too small for a request.
+//! Lets regions take *turns* at holding a whole token bucket, if an equal part of it would be too small for
+//! one request. A region *books* a turn in the pool when its callers *insist*: they keep retrying after
+//! denials.
 //!
 //! | a region | does |
 //! | --- | --- |
@@ -13,16 +15,16 @@ use crate::borrower::types::LeasePlan;
 use quorate_pool::{Turn, TurnBooking, TurnsView};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
-/// A turn lasts about this long. Each handover loses a round trip's refill.
+/// A region holds the whole bucket for about this long at a time. Each handover loses a round trip's refill.
 const TURN_LENGTH: Micros = Micros::seconds(4);
 /// Callers count as gone after this long without a request, which is longer than any turn.
 const GONE_AFTER: Micros = Micros::seconds(9);
-/// How often a waiting region repeats its booking. A store installs no lease later than a minute after its
-/// request, and a long queue of turns takes longer.
+/// How often a region that waits for its turn repeats its booking. The store rejects a lease that arrives
+/// over a minute after its request, and a long queue of turns takes longer than that.
 const REBOOK_AFTER: Micros = Micros::seconds(30);
-/// `ExpectedRetry-After` counts whole seconds, so a caller may come this much later than its tokens.
+/// `Retry-After` counts whole seconds, so a caller may come this much later than its tokens.
 const RETRY_AFTER_ROUNDING: Micros = Micros::seconds(1);
-/// The time that callers themselves take to come back.
+/// The time that a caller takes to retry, beyond the delay that it was told to wait.
 const CALLER_DELAY: Micros = Micros::millis(150);
 
 impl RatePlanner<'_> {
@@ -59,8 +61,8 @@ impl RatePlanner<'_> {
         Some(self.rebook_at()).filter(|at| *at > now).unwrap_or(Micros::MAX).min(now + turn.begins)
     }
 
-    /// When to repeat the booking. The turn's lease arrives as an update of the last answer, so that answer
-    /// must be recent, and to this borrower's own request.
+    /// When to repeat the booking of a turn. The turn's lease arrives as an update of the pool's last answer.
+    /// That answer must therefore be recent, and belong to a request of this borrower's own.
     fn rebook_at(&self) -> Micros {
         let exchange = self.input.exchange;
         if exchange.has_asked() { exchange.requested_at() + REBOOK_AFTER } else { self.input.state.now }
@@ -109,7 +111,7 @@ impl RatePlanner<'_> {
         (self.burst > most).then(|| LeasePlan { demand, is_urgent: true, ..self.keep(most, Tokens::MAX) })
     }
 
-    /// When a caller who is denied now will be back, if it obeys `ExpectedRetry-After`.
+    /// The time by which a caller who is denied now will have retried, if it obeys `Retry-After`.
     pub(super) fn retry_by(&self) -> Option<Micros> {
         let (state, refill) = (self.input.state, self.view.whole.0.time_for(self.input.largest_cost)?);
         let hint = refill.min(IDLE_AFTER) + state.rtt + state.rtt;

@@ -1,4 +1,5 @@
-//! Keeps the copies in the data folder: a snapshot in one file, and the changes since in a second.
+//! Saves the copies of unreported usage counts in the data folder: a snapshot in one file, and the changes
+//! since in a second.
 //!
 //! The file of changes begins with the snapshot's checksum. Each change follows with its length and its
 //! checksum. So a crash leaves the copies as they were after some change, with the `current_through` of that
@@ -17,7 +18,8 @@ use std::time::Duration;
 
 const SNAPSHOT_FILE: &str = "unreported";
 const CHANGES_FILE: &str = "unreported.changes";
-/// Copies below this size are written whole each time.
+/// While the copied counts take fewer bytes than this, each change rewrites the snapshot and nothing is
+/// appended.
 const WRITTEN_WHOLE_BELOW: usize = 256 * 1_024;
 /// The bytes in the file of changes for a count that is removed from a copy.
 const BUCKET_BYTES: usize = 17;
@@ -32,7 +34,7 @@ struct StoredCopy {
     counts: Vec<LabelledTotal>,
 }
 
-/// Saves the copies to disk in the background.
+/// Saves the copies of unreported usage counts to disk in the background.
 #[derive(Debug)]
 pub(super) struct CopyFiles {
     writer: Arc<CopyWriter>,
@@ -50,6 +52,7 @@ struct CopyWriter {
 /// What the background thread has yet to write.
 #[derive(Debug, Default)]
 struct WriteQueue {
+    /// A snapshot of all copies to write.
     whole: Option<Vec<DatasetCopy>>,
     /// The changes to write after `whole`.
     changes: Vec<CopyChange>,
@@ -76,7 +79,8 @@ impl CopyFiles {
         (Self { writer: Arc::new(writer), changed_bytes: 0 }, all)
     }
 
-    /// See [`UnreportedCopies::changes`](super::UnreportedCopies::changes).
+    /// The numbers of the last queued and the last finished write: see
+    /// [`UnreportedCopies::changes`](super::UnreportedCopies::changes).
     pub(super) fn changes(&self) -> (u64, u64) {
         let queue = self.writer.queue();
         (queue.queued, queue.done)
