@@ -1,4 +1,4 @@
-//! The commands, one file each. They exit with 0, [`EXIT_NO`] or [`EXIT_ERROR`].
+//! The subcommands of `quorate`, one file each. They exit with 0, [`EXIT_NO`] or [`EXIT_ERROR`].
 
 /// `print!` for commands: see [`out`].
 macro_rules! out {

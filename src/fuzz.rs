@@ -1,4 +1,4 @@
-//! One entry point for each parser of untrusted input. See `docs/design/testing.md`.
+//! The fuzzing entry points, one for each parser of untrusted input. See `docs/design/testing.md`.
 //!
 //! The targets in `fuzz/` call them, and so do the tests that replay the corpus. The daemon does not include
 //! this module.
@@ -34,8 +34,8 @@ pub fn policies(data: &[u8]) {
     }
 }
 
-/// Fuzzes the index of routes, taking each line as a route and as a path. The index must find exactly the
-/// routes that accept a path in its own or its loose form.
+/// Fuzzes the index of URL routes, taking each line of the input both as a route and as a path. The index
+/// must find exactly the routes that accept a path, either as written or in its `loose_path` form.
 pub fn routes(data: &[u8]) {
     use quorate_quota::matching::Subject;
     use quorate_quota::policy::{Clause, Condition, Pattern, Route, Scope, loose_path};
@@ -78,8 +78,8 @@ pub fn http(data: &[u8]) {
     assert!([200, 400, 429].contains(&status), "{status}");
 }
 
-/// Takes the data as each input of envoyproxy/ratelimit: a file, an xDS resource, variables and a body of
-/// `/json`; and as a defaults file.
+/// Feeds the data to each parser for envoyproxy/ratelimit's inputs: a configuration file, an xDS resource,
+/// environment variables and a body of `/json`. Also parses it as a defaults file.
 pub fn ratelimit(data: &[u8]) {
     use config::envoy_ratelimit::{Defaults, from_files, from_resources};
     use envoy_types::pb::google::protobuf::Any;

@@ -8,7 +8,8 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-// Keeps the deliberate bugs out of a release build. This is a second guard beside the feature `daemon`.
+// Keeps the bugs that tests plant on purpose out of a release build. This is a second guard beside the
+// feature `daemon`.
 const _: () = assert!(!quorate_bugs::CAN_PLANT || cfg!(debug_assertions), "the daemon has deliberate bugs");
 
 fn main() -> ExitCode {

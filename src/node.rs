@@ -1,8 +1,10 @@
 //! Wires a daemon together, runs it and drains it.
 //!
-//! [`Node`] does that in one way for every kind of daemon, out of the same `parts`. `role` lists what differs
-//! between a member, a `replica` and a `standalone` daemon. A witness is a member without callers, and a
-//! `standby` is a witness that can lease for another region.
+//! [`Node`] does that in the same way for every kind of daemon, out of the same `parts`. `role` lists what
+//! differs between the kinds. A *member* is a region's main daemon, which runs Raft and the *lease loop* that
+//! takes and renews the region's leases. A `replica` only serves callers from its member's Redis, and a
+//! `standalone` daemon has no cluster. A witness is a member without callers, and a `standby` is a witness
+//! that can lease for another region.
 //!
 //! Most other modules are a member's background tasks, which `member` spawns. The logic of the admin API and
 //! the status are in [`quorate_admin`].
@@ -60,15 +62,15 @@ use tasks::Tasks;
 
 /// The time beyond [`Config::drain_within`] that the lease loop gets to finish its current round.
 const LEASE_LOOP_GRACE: Duration = Duration::from_secs(5);
-/// The time that the other tasks get to end.
+/// The time that the background tasks other than the lease loops get to end.
 const TASKS_GRACE: Duration = Duration::from_secs(3);
 
 /// One running daemon.
 pub struct Node {
     role: Role,
-    /// `None` for a witness, which serves no callers.
+    /// The HTTP and gRPC server for callers. `None` for a witness, which serves none.
     server: Option<Server>,
-    /// The lease loops. They end first, because they need the other tasks.
+    /// The tasks that take and renew leases. They are stopped first, because they need the other tasks.
     leasing: Tasks,
     tasks: Tasks,
 }
@@ -89,7 +91,8 @@ impl Node {
         let standby = if is_member { Standby::split_off(&mut config)? } else { None };
         let (credentials, listen) = (Credentials::new(&config)?, &config.listen);
         if is_member {
-            // Fail before the wait for admission if the address is taken. Raft binds it again later.
+            // If the peer address is taken, fail now and not after waiting to be admitted to the cluster.
+            // Raft binds it again later.
             drop(bind(listen.peer)?);
         }
         let admin = (kind != DaemonKind::Standalone).then(|| bind(listen.admin)).transpose()?;
@@ -140,7 +143,7 @@ impl Node {
         self.role.not_ready()
     }
 
-    /// The policies in force in a member's cluster.
+    /// The policies in force in the cluster. Empty unless this daemon runs Raft.
     #[must_use]
     pub fn policies(&self) -> Vec<Policy> {
         let in_force =
@@ -173,7 +176,8 @@ impl Node {
     ///    [`Config::drain_within`].
     /// 4. Stops the background tasks, leaves the cluster or its member, and hands its last calls of Redis on.
     ///
-    /// A replica's waits for its store and its member all end at one deadline: see `StopDeadline`.
+    /// When a replica stops, all its waits for Redis and for its member end at one deadline: see
+    /// `StopDeadline`.
     pub async fn drain(mut self) {
         quorate_logging::info!("draining");
         let config = self.role.parts().config();
@@ -211,7 +215,8 @@ impl Node {
     }
 }
 
-/// Waits until Redis has confirmed that it belongs to the member's data folder, unless Redis is unreachable.
+/// Starts the check that this Redis belongs to the member's data folder, and waits for it to succeed. Does
+/// not wait if Redis is unreachable.
 async fn await_confirmation(role: &Role, tasks: &mut Tasks) -> Result<(), NodeError> {
     let Some(guard) = role.parts().installation() else { return Ok(()) };
     let (running, member) = (Arc::clone(guard), role.clone());

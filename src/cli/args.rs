@@ -109,7 +109,7 @@ fn without_implicit_help(command: clap::Command) -> clap::Command {
     command.arg_required_else_help(false).mut_subcommands(without_implicit_help)
 }
 
-/// Treats an empty variable as unset. Compose and Helm templates produce them.
+/// Treats an empty environment variable as unset. Compose and Helm templates often produce empty ones.
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|v| v.is_empty());
     let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(None::<&str>) } else { arg });

@@ -1,4 +1,5 @@
-//! `quorate audit`: lists the buckets whose books do not balance.
+//! `quorate audit`: lists the *unbalanced* buckets, whose remaining tokens differ from their limit less their
+//! usage.
 
 use super::client::{self, AdminClient};
 use super::out::{EXIT_ERROR, EXIT_NO};
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// The timeout for one page. It exceeds the time that the daemon allows any request.
+/// The timeout for one page of the audit. It exceeds the time that the daemon allows any request.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 const HEAD: [&str; 9] =
     ["POLICY", "BUCKET", "UNTIL", "LIMIT", "CORRECTED", "USED", "REMAINING", "DIFFERENCE", "GOES BACK"];
@@ -35,13 +36,14 @@ pub struct Args {
     pub admin: client::AdminArgs,
 }
 
-/// The sums of all pages.
+/// The audit's results, added up over all pages.
 #[derive(Debug, Default)]
 struct Totals {
     checked: u64,
     with_expired_credit: u64,
     unbalanced: u64,
-    /// How many of the unbalanced buckets wait for an operator. `waiting_policies` has their policies.
+    /// How many of the unbalanced buckets only an operator can correct. `waiting_policies` has their
+    /// policies.
     waiting: u64,
     waiting_policies: BTreeSet<String>,
     /// The number of buckets that were not checked, by region, policy and reason.
@@ -114,6 +116,7 @@ impl Totals {
         all.map(|((region, policy, why), buckets)| Unchecked { region, policy, buckets, why }).collect()
     }
 
+    /// Whether some region could not be checked.
     fn lacks_region(&self) -> bool {
         self.unchecked.keys().any(|(region, ..)| region.is_some())
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use target::{Connection, Protocol, RequestSettings, Target};
 use tokio::time::Instant;
 
-/// The most lanes of all targets together. A lane sends one request at a time.
+/// The most lanes of all targets together. A lane is a task that sends one request at a time.
 const LANES_MAX: usize = 65_536;
 const TARGETS_MAX: usize = 64;
 const PIDS_MAX: usize = 64;
@@ -117,7 +117,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The validated arguments.
+/// One run of `quorate bench`, with its validated arguments.
 struct Bench<'a> {
     args: &'a Args,
     targets: Vec<Arc<Target>>,
@@ -162,7 +162,7 @@ impl<'a> Bench<'a> {
         Ok(bench)
     }
 
-    /// The number of connections and of lanes for a target.
+    /// The number of connections to a target, and its number of lanes (concurrent requests).
     fn lanes_of(&self, target: &Target) -> (usize, usize) {
         let to_usize = |n: u32| usize::try_from(n).unwrap_or(usize::MAX);
         let streams = if target.protocol == Protocol::Grpc { to_usize(self.args.streams) } else { 1 };
@@ -200,7 +200,7 @@ impl<'a> Bench<'a> {
         Ok(Report { rate: self.args.rate, measured, interrupted, not_sent: plan.not_sent(), targets, cpu })
     }
 
-    /// Starts the threads. All lanes of a connection run on the same thread.
+    /// Starts the sending threads. All lanes (request loops) of one connection run on the same thread.
     fn start(
         &self,
         plan: &Arc<Schedule>,

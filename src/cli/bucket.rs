@@ -1,4 +1,5 @@
-//! `quorate bucket`: shows, resets, tops up or sets one bucket in every region, and lists the paused ones.
+//! `quorate bucket`: shows, resets, tops up or sets one bucket in every region, and lists the buckets that
+//! callers have paused.
 
 use super::client::{self, AdminClient};
 use super::denials;
@@ -193,8 +194,9 @@ async fn print<T: DeserializeOwned>(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Sends a reset or a correction, and prints the result. A reset of an unknown name changes nothing, and
-/// fails. A correction succeeds, and applies from the name's first request on.
+/// Sends the request of `bucket reset` or `bucket set`, and prints the result. If the tenant's name is
+/// unknown, a reset changes nothing and fails. A `set` succeeds, and applies from that tenant's first request
+/// on.
 async fn correct(admin: &AdminClient, request: RequestBuilder, json: bool) -> anyhow::Result<ExitCode> {
     let (text, reset): (_, BucketReset) = admin.send(request).await?;
     reset.warnings.iter().for_each(|warning| errln!("warning: {}", escaped(warning)));
@@ -208,7 +210,8 @@ async fn correct(admin: &AdminClient, request: RequestBuilder, json: bool) -> an
 }
 
 impl BucketSelector {
-    /// Reads the bucket, or posts a `body` to its `action`.
+    /// Builds the request that reads the selected bucket or, given a `body`, posts that to the bucket's
+    /// `action`.
     fn request(
         &self,
         admin: &AdminClient,

@@ -10,8 +10,8 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The timeout of a request. It exceeds the admin listener's own 15 s limit, so that the listener's report of
-/// an unknown outcome arrives first.
+/// The timeout of a request. It exceeds the admin listener's own limit of 15 s, so that the listener can
+/// first answer that the outcome is unknown.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An HTTP client that trusts only the certificates in this file, or the system's CAs if there is none.
@@ -46,7 +46,8 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start a runtime")
 }
 
-/// Runs a command to its end. It is boxed, so that the runtime's code is compiled once for all commands.
+/// Runs an async command to its end. The future is boxed, so that the runtime's code is compiled once for all
+/// commands.
 ///
 /// # Errors
 /// The command fails, or [`runtime`] does.
@@ -90,7 +91,7 @@ impl Endpoint {
         http_client(self.ca.as_deref())
     }
 
-    /// Like [`Self::http`], for an answer of any size: it times out only when no data arrives.
+    /// A client like [`Self::http`], for a response of any size: it times out only when no data arrives.
     ///
     /// # Errors
     /// See [`http_client`].
@@ -207,10 +208,10 @@ impl AdminClient {
         Ok((text, parsed))
     }
 
-    /// [`Self::answer`], then [`Self::read`].
+    /// Sends a request, and returns the body of its successful response as raw text and parsed.
     ///
     /// # Errors
-    /// Either of the two fails.
+    /// [`Self::answer`] or [`Self::read`] fails.
     pub async fn send<T: DeserializeOwned>(
         &self,
         request: reqwest::RequestBuilder,
@@ -224,7 +225,8 @@ pub fn with_json(request: reqwest::RequestBuilder, body: &Value) -> reqwest::Req
     request.header("content-type", "application/json").body(body.to_string())
 }
 
-/// Whether a person can be asked. Questions go to standard error, so standard output may be a pipe.
+/// Whether a person at a terminal can be asked a question. Questions go to standard error, so standard output
+/// may be a pipe.
 #[must_use]
 pub fn is_interactive() -> bool {
     std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
@@ -297,7 +299,7 @@ pub fn unreadable(file: &Path, error: std::io::Error) -> ConfigError {
     ConfigError::Unreadable { file: file.to_owned(), error }
 }
 
-/// The `detail` or `title` of a problem response, or else the whole body.
+/// The `detail` or `title` of an error response in the JSON "problem details" format, or else the whole body.
 #[must_use]
 pub fn detail(answer: &str) -> String {
     let problem: Value = serde_json::from_str(answer).unwrap_or_default();
@@ -319,8 +321,8 @@ pub fn segment(text: &str) -> String {
     })
 }
 
-/// Normalizes a URL flag: defaults to `http://`, takes a bare port for this machine, and drops trailing
-/// slashes.
+/// Normalizes the value of a URL flag. The scheme defaults to `http://`, a bare port means this machine, and
+/// trailing slashes are dropped.
 ///
 /// # Errors
 /// The value is not an http or https URL.

@@ -1,4 +1,5 @@
-//! `quorate clock`: sets cluster time back after a wrong clock.
+//! `quorate clock`: sets cluster time, the clock that all regions share for quota windows, back after wrong
+//! wall clocks have pushed it ahead.
 
 use super::client;
 use quorate_server::state::{TimeSetBack, offset_text, span_text};

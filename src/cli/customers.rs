@@ -291,7 +291,8 @@ fn print_note(json: bool, line: &str) {
     if json { errln!("{line}") } else { outln!("{line}") }
 }
 
-/// Whether nothing is known of a name.
+/// Whether the cluster knows nothing of this customer name: no registration, history, usage or recent
+/// denials.
 pub(super) async fn is_unknown(admin: &AdminClient, name: &str) -> anyhow::Result<bool> {
     let request = admin.request(Method::GET, &(path(name) + "/activity"), &[]);
     Ok(admin.send::<CustomerActivity>(request).await?.1.unknown)
@@ -310,7 +311,8 @@ fn attributed(change: &str, by: &str, reason: &str) -> String {
     escaped(&String::from_iter(parts.flat_map(|(lead, text)| [lead, text])))
 }
 
-/// Prints a customer. After a restart, the JSON also says whether the restart was `repeated`.
+/// Prints a customer. After `customers restart`, the JSON also says whether that request `repeated` an
+/// earlier one's id.
 async fn show(admin: &AdminClient, name: &str, json: bool, repeated: Option<bool>) -> anyhow::Result<()> {
     let (text, customer): (_, CustomerState) =
         admin.send(admin.request(Method::GET, &path(name), &[])).await?;

@@ -119,7 +119,8 @@ fn peak(BucketPeak { what, asked, limit, per, at, unit, .. }: &BucketPeak) -> [S
     [tenant(what).into(), format!("{} per {per}", amount(*asked)), share, at.clone()]
 }
 
-/// The tenant to show for a bucket's description. A policy without keys has one bucket for all.
+/// The text to show for a bucket's tenant, given the bucket's description. An empty description means a
+/// policy without keys, whose one bucket is everybody's.
 fn tenant(what: &str) -> &str {
     if what.is_empty() { "(everybody)" } else { what }
 }

@@ -26,14 +26,14 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-/// The regions' names, in order. Their number limits `--regions`.
+/// The names that the regions get, in order. The length of this list limits `--regions`.
 const NAMES: [&str; 9] =
     ["us-east", "eu-west", "ap-south", "us-west", "eu-north", "ap-east", "sa-east", "af-south", "me-central"];
 const WITNESS: &str = "witness";
 const PORTS_PER_REGION: u16 = 10;
 /// The most policies that are listed at startup.
 const POLICIES_SHOWN: usize = 16;
-/// The offset from `--base-port` of the endpoint that partitions regions.
+/// The offset from `--base-port` of the HTTP endpoint that simulates network partitions.
 const NETWORK_PORT: u16 = 9;
 /// The policies to use without `--policies`.
 const EXAMPLE: &str = include_str!("../../config/policies.yaml");
@@ -42,7 +42,7 @@ const EXAMPLE_NAME: &str = "the example policies";
 /// After this long, the command prints why the regions are not ready.
 const SLOW_START: Duration = Duration::from_secs(20);
 const WAN_RTT_MAX: Duration = Duration::from_secs(2);
-/// How long a decision waits for a spawned Redis.
+/// How long a rate limit decision waits for a Redis server that this command has spawned.
 const REDIS_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Run a whole multi-region cluster on this machine, in one process: nothing to install.
@@ -90,7 +90,7 @@ impl Args {
         if self.expose { (Ipv4Addr::UNSPECIFIED, address.port()).into() } else { address }
     }
 
-    /// A member's name. The witness comes last.
+    /// The name of the daemon with the index `member`. The witness comes last.
     fn name(&self, member: u16) -> RegionName {
         if member >= self.regions { WITNESS.into() } else { name(member) }
     }
@@ -176,8 +176,8 @@ fn stopped() -> anyhow::Result<impl Future<Output = ()>> {
 struct DevCluster {
     nodes: Vec<Node>,
     configs: Vec<Config>,
-    /// The nodes use the network, the Redis servers and the folder, so these three are declared last, to be
-    /// dropped last.
+    /// The simulated network. It, the Redis servers and the folder are declared last, so that they are
+    /// dropped after the nodes that use them.
     network: Arc<DevNetwork>,
     _redis: Vec<redis::Server>,
     _temporary: Option<TempDir>,
@@ -286,7 +286,7 @@ impl DevCluster {
         futures::future::join_all(self.nodes.into_iter().map(Node::drain)).await;
     }
 
-    /// The listeners as JSON. `network` is the one that partitions regions.
+    /// The regions' addresses as JSON. `network` is the address of the endpoint that simulates partitions.
     fn addresses(&self, network: SocketAddr) -> String {
         let url = |address: SocketAddr| format!("http://{address}");
         let regions = self.configs.iter().map(|config| {
@@ -474,8 +474,8 @@ impl TempDir {
     }
 }
 
-/// Creates the folder `wanted`, or one beside it if it exists. A killed process with the same id may have
-/// left it, and its policies and counts would otherwise be in force.
+/// Creates the folder `wanted`, or a numbered one beside it if that exists. A killed process with the same id
+/// may have left `wanted` behind, with policies and counts that must not come into force.
 fn create_unused(wanted: &Path) -> std::io::Result<PathBuf> {
     let (mut dir, mut number) = (wanted.to_owned(), 0);
     while dir.exists() {

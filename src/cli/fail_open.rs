@@ -1,4 +1,5 @@
-//! `quorate fail-open`: lets one region decide alone while it is cut off.
+//! `quorate fail-open`: lets one region admit each tenant's whole limit by itself while it is cut off from
+//! the others.
 
 use super::client;
 use quorate_config::decode::duration;

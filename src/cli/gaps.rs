@@ -1,4 +1,5 @@
-//! `quorate gaps`: lists the times for which usage may be missing, and closes the open-ended ones.
+//! `quorate gaps`: lists the *gaps*, the times for which counts of usage may be missing, and closes those
+//! that have no end yet.
 
 use super::client;
 use quorate_server::state::{GapsEnded, UsageGap, UsagePage};

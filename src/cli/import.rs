@@ -96,7 +96,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }))
 }
 
-/// Prints `problems`, `warnings` and `policies`, which is null with `--output` or invalid input.
+/// Runs the import, and prints a JSON object with `problems`, `warnings` and `policies`. `policies` is null
+/// with `--output` or invalid input.
 fn import_as_json(args: &EnvoyRatelimit, warnings: &mut Vec<String>) -> anyhow::Result<ImportOutcome> {
     let (mut yaml, mut problems) = (Vec::new(), Vec::new());
     let outcome = import(args, &mut yaml, &mut problems, warnings)?;

@@ -1,8 +1,8 @@
 //! Reports the daemon's state to systemd with sd_notify(3), for `Type=notify` and `WatchdogSec`.
 //!
-//! *Ready* means the same as at `/readyz`. While a starting daemon waits for Redis, a quorum or membership,
-//! it shows the reason in its status. After 30 s it counts as started all the same, because the
-//! machine's boot waits for it.
+//! *Ready* means the same as at `/readyz`. While a starting daemon waits for Redis, a Raft quorum or its
+//! admission to the cluster, its systemd status shows the reason. After 30 s it reports that it has started
+//! all the same, because the machine's boot waits for it.
 //!
 //! The `sd-notify` crate (0.5) does not fit. It cannot reach abstract sockets (`@name`), and its blocking
 //! send would stall signal handling when systemd stops reading.
@@ -16,10 +16,11 @@ use tokio::time::Instant;
 
 /// The longest that systemd waits for a daemon that is not ready.
 const START_WAIT: Duration = Duration::from_secs(30);
-/// The time between reports until the daemon counts as started. The watchdog may shorten either interval.
+/// The time between reports to systemd until the daemon counts as started. The watchdog may shorten this
+/// interval and `READY_INTERVAL`.
 const STARTING_INTERVAL: Duration = Duration::from_millis(200);
 const READY_INTERVAL: Duration = Duration::from_secs(2);
-/// Each report extends the start timeout by this much until the daemon counts as started.
+/// Until the daemon counts as started, each report extends systemd's start timeout by this much.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
 /// The service manager that started this process, if there is one.
@@ -64,7 +65,8 @@ impl ServiceManager {
         Ok(Self { link: Some(NotifySocket { socket, to }), watchdog, start_deadline, ..Self::default() })
     }
 
-    /// Waits until the next [`Self::report`] is due. Never completes without a manager.
+    /// Waits until the next [`Self::report`] is due. Never completes if no service manager started this
+    /// process.
     pub async fn due(&self) {
         if self.link.is_none() {
             return std::future::pending().await;
@@ -97,7 +99,8 @@ impl ServiceManager {
         self.send(&format!("RELOADING=1\nMONOTONIC_USEC={}", now.as_micros()));
     }
 
-    /// Reports the end of a reload. The message is `READY=1`, so a daemon that is still starting skips it.
+    /// Reports the end of a reload. A daemon that is still starting sends nothing, because the message is
+    /// `READY=1`.
     pub fn reloaded(&mut self) {
         if self.is_started {
             self.send("READY=1");

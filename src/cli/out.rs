@@ -26,7 +26,7 @@ impl Write for Stdout {
     }
 }
 
-/// Turns a broken pipe into `Ok(all)`.
+/// Treats a broken pipe as success, and returns `all` for it.
 fn ignore_broken_pipe<T>(written: io::Result<T>, all: T) -> io::Result<T> {
     match written {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(all),
@@ -56,7 +56,7 @@ pub fn for_terminal(text: &str) -> String {
     text.replace("\r\n", "\n").chars().map(shown).collect()
 }
 
-/// Implements `errln!`. A write error has nowhere to be reported.
+/// Implements `errln!`. It ignores a write error, since there is nowhere left to report one.
 pub fn write_error(line: Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{line}");
 }

@@ -6,7 +6,8 @@ use anyhow::Context as _;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Waits for SIGTERM or SIGINT. A container's first process would ignore them without a handler.
+/// Waits for SIGTERM or SIGINT. It installs handlers, because a container's first process ignores these
+/// signals without one.
 ///
 /// # Errors
 /// The signals cannot be caught.

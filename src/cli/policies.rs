@@ -108,7 +108,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// The policies in force and their version.
+/// Fetches the version of the policies in force, and their YAML.
 pub(super) async fn show(admin: &client::AdminArgs, url: &str) -> anyhow::Result<(u64, String)> {
     let answer = admin.get(&admin.endpoint.http()?, url).await?;
     let status = answer.status();
@@ -131,7 +131,8 @@ pub(super) fn as_json(yaml: &str) -> anyhow::Result<Value> {
     file.get("policies").cloned().context("the policies in force are no policy file")
 }
 
-/// Compares the parsed policies, whatever their format and order, and prints those that only one side has.
+/// Compares the policies `in_force` with those of a `file`, ignoring format and order. Prints the policies
+/// that only one side has.
 async fn diff(
     admin: &client::AdminArgs,
     in_force: &str,

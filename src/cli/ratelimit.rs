@@ -1,4 +1,5 @@
-//! `quorate ratelimit`, also started as `/bin/ratelimit`: the daemon in envoyproxy/ratelimit's container.
+//! `quorate ratelimit`, also started as `/bin/ratelimit`: runs the daemon as a drop-in replacement for
+//! envoyproxy/ratelimit, configured by that service's environment variables.
 
 use super::out::EXIT_NO;
 use super::{client, serve};
@@ -9,7 +10,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The image always names this file in `QUORATE_CONFIG`, whether or not one is mounted.
+/// The path that Quorate's container image always sets in `QUORATE_CONFIG`, whether or not a file is mounted
+/// there.
 const IMAGE_CONFIG: &str = "/etc/quorate/region.yaml";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,7 +34,8 @@ pub struct Args {
 pub fn redirect(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_ratelimit = |word: &OsString| Path::new(word).ends_with("ratelimit");
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
-    // The image's default command, in a container that is set up for envoyproxy/ratelimit.
+    // Detect Quorate's image, run with its default command in a container that is configured for
+    // envoyproxy/ratelimit.
     let is_swapped_image = matches!(&arguments[..], [_, command] if command == "serve")
         && variable("REDIS_URL").is_some()
         && variable("QUORATE_CONFIG").is_some_and(|file| is_unmounted(&file));

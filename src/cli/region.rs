@@ -1,4 +1,5 @@
-//! `quorate region`: lists and changes the cluster's members.
+//! `quorate region`: lists, adds and removes the cluster's regions, and changes their Raft votes. A change
+//! takes several steps, so the command repeats its request until the daemon says that it is done.
 
 use super::client;
 use super::out::EXIT_NO;
@@ -244,7 +245,8 @@ async fn add_standby(admin: &RegionsClient, name: &str, url: &str) -> anyhow::Re
     Ok(())
 }
 
-/// Why the standby `name` could not take over, according to one region's `state`.
+/// Why the standby daemon `name` could not take over its region, according to one region's `state`. `None` if
+/// it could.
 fn standby_problem(state: &DaemonState, name: &str) -> Option<String> {
     let Some(standby) = state.regions.get(name).filter(|standby| standby.reachable) else {
         let why = state.peers.iter().find(|peer| peer.region == name).and_then(|peer| peer.why.as_deref());
@@ -287,7 +289,7 @@ struct RegionsClient {
     access: client::AdminArgs,
     deadline: Instant,
     json: bool,
-    /// The last step that completed.
+    /// The daemon's answer to the last request that finished a change. `--json` prints it.
     last_step: Cell<Option<RegionStep>>,
 }
 
@@ -339,7 +341,7 @@ impl RegionsClient {
         }
     }
 
-    /// Waits until the region may use its share.
+    /// Waits until a newly added region may use its share of the limits.
     async fn await_share(&self, name: &str) -> anyhow::Result<()> {
         let mut progress = ProgressPrinter::default();
         loop {
@@ -360,7 +362,7 @@ impl RegionsClient {
         Ok(())
     }
 
-    /// Requests one step. The inner error is a transient failure, worth a retry.
+    /// Requests the next step of a region change. The inner error is a transient failure, worth a retry.
     async fn step(&self, request: reqwest::RequestBuilder) -> anyhow::Result<Result<RegionStep, String>> {
         let answer = match self.access.authorize(request)?.send().await {
             Err(late) if late.is_timeout() => return Ok(Err(client::root_cause(&late))),

@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Polling {
     /// The number of updates; `None` polls until interrupted.
     pub count: Option<u64>,
-    /// On a terminal, overwrites the previous update.
+    /// Whether each update overwrites the previous one, if the output is a terminal.
     pub redraw: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `quorate serve`: one region's daemon.
+//! `quorate serve`: runs one region's daemon, and handles its signals.
 
 use super::notify::ServiceManager;
 use super::out::{EXIT_ERROR, EXIT_NO};
@@ -36,7 +36,8 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 /// Loads the settings again, for SIGHUP.
 pub(super) type Reload = Arc<dyn Fn() -> Result<Config, ConfigError> + Send + Sync>;
 
-/// Checks the defaults file. A daemon that follows a gateway does not start without it.
+/// Checks the file of default settings for a gateway's policies. A daemon that follows a gateway does not
+/// start if that file is invalid.
 fn check_defaults(config: &Config) -> Result<(), ConfigError> {
     let file = config.gateway.as_ref().and_then(|gateway| gateway.defaults.as_deref());
     file.map_or(Ok(()), |file| config::envoy_ratelimit::Defaults::load(file, None).map(drop))
@@ -97,7 +98,8 @@ pub(super) fn start(
     done
 }
 
-/// The runtime for Raft, the lease loop, admin and peers. Callers' requests never run on it.
+/// The runtime for Raft, lease renewal, the admin API and calls between regions. Callers' requests never run
+/// on it.
 pub(super) fn control_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -1,4 +1,5 @@
-//! `quorate snapshot`: backs up the pool, and restores it after the loss of a majority of the regions.
+//! `quorate snapshot`: backs up the pool (all the state that Raft replicates), and restores it after the loss
+//! of a majority of the regions.
 
 mod files;
 mod folder;
@@ -134,7 +135,8 @@ async fn save(target: &Destination<'_>, admin: &client::AdminArgs, json: bool) -
     deliver(target, &content, &header, json)
 }
 
-/// Writes a verified snapshot, and prints its summary to a stream that the snapshot does not go to.
+/// Writes a verified snapshot to its `target`, and prints its summary. The summary goes to standard error if
+/// the snapshot goes to standard output.
 fn deliver(
     target: &Destination,
     content: &[u8],
@@ -249,15 +251,15 @@ fn restore(
     }
 }
 
-/// A snapshot that was read.
+/// A snapshot's file name, bytes and parsed form.
 struct LoadedSnapshot<T> {
     file: PathBuf,
     content: Vec<u8>,
     parsed: T,
 }
 
-/// Reads a file, standard input, or the newest snapshot of a folder. The outer error means that it is
-/// unreadable, the inner one invalid content.
+/// Reads a snapshot from a file, from standard input, or the newest in a folder. The outer error means that
+/// it is unreadable, and the inner error that its content is invalid.
 fn read<T>(
     from: &Path,
     parse: fn(&[u8]) -> io::Result<T>,

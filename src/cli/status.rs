@@ -64,7 +64,7 @@ async fn check_ready(endpoint: &client::Endpoint) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-/// Three paragraphs, the most urgent first: health, the cluster's parts, and policies.
+/// Formats the status in three paragraphs, the most urgent first: health, the cluster's parts, and policies.
 fn describe(state: &DaemonState) -> String {
     let paragraphs = [
         [health(state), warnings(state), overview(state), waits(state)].concat(),
@@ -132,7 +132,7 @@ fn raft(state: &DaemonState) -> String {
     let voters: Vec<String> =
         raft.voters.iter().map(|name| format!("{name}{}", witness(state, name))).collect();
     let _ = writeln!(out, "members  voters {}{others}", voters.join(", "));
-    // An interrupted `quorate region add` leaves a learner behind.
+    // Hint at `promote`, since an interrupted `quorate region add` leaves a Raft learner behind.
     let may_vote = |name: &&String| !name.ends_with(STANDBY_SUFFIX) && raft.voters.len() < VOTERS_MAX;
     for name in raft.learners.iter().filter(may_vote) {
         let _ = writeln!(out, "         {name} has no vote; `quorate region promote {name}` gives it one");
@@ -226,7 +226,8 @@ fn buckets(state: &DaemonState) -> String {
     out
 }
 
-/// What needs an operator: this region's warnings, those of the others, and what quotas withhold.
+/// The lines about what needs an operator: the warnings of all regions, pending changes, and the tokens that
+/// quotas withhold.
 fn warnings(state: &DaemonState) -> String {
     let others = state.regions.iter().filter(|(_, region)| region.reachable && !region.me);
     let others =
@@ -244,7 +245,7 @@ fn warnings(state: &DaemonState) -> String {
     lines.iter().map(|line| format!("{}\n", printable(line))).collect()
 }
 
-/// A line for each policy, or for the busiest of many.
+/// A line for each policy. If there are too many, only the busiest are shown.
 fn policies(state: &DaemonState) -> String {
     let mut out = format!("policies version {}\n", state.policies_version);
     let mut shown: Vec<_> = state.policies.iter().collect();
@@ -303,9 +304,10 @@ fn replicas(state: &DaemonState) -> String {
     out
 }
 
-/// The share of the last minute's decisions that did not wait for a lease, in all reachable regions: a line
-/// for all policies together, and one for each that had waits. If requests were denied within their limit,
-/// the line shows their number instead, since a quick denial is no success.
+/// The lines that say what percentage of the last minute's decisions did not wait for a lease, in all
+/// reachable regions. There is one line for all policies together, and one for each policy that had waits. If
+/// requests were denied within their limit, a line shows their number instead, since a quick denial is no
+/// success.
 fn waits(state: &DaemonState) -> String {
     let add = |sums: [u64; 3], more: [u64; 3]| [0, 1, 2].map(|at| sums[at].saturating_add(more[at]));
     let is_heard = |name: &String| state.regions.get(name).is_some_and(|region| region.reachable);
@@ -328,7 +330,7 @@ fn waits(state: &DaemonState) -> String {
     std::iter::once(total).chain(troubled).filter_map(|(what, counts)| line(what, counts)).collect()
 }
 
-/// A peer's release, for its line; empty until it has reported.
+/// The text that names a peer's Quorate version in the peer's status line. Empty until the peer has reported.
 fn peer_release(state: &DaemonState, peer: &str) -> String {
     match state.regions.get(peer).map_or("", |region| &region.said.version) {
         "" => String::new(),
@@ -336,7 +338,7 @@ fn peer_release(state: &DaemonState, peer: &str) -> String {
     }
 }
 
-/// The end of the first line: `ready`, or what is most wrong.
+/// The end of the status's first line: `ready`, or the gravest problems.
 fn headline(state: &DaemonState) -> String {
     let not_ready =
         (!state.not_ready.is_empty()).then(|| format!("NOT READY: {}", state.not_ready.join("; ")));

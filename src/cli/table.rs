@@ -2,7 +2,8 @@
 
 use quorate_logging::text::misleads;
 
-/// Pads each column to its widest cell. A caller's text cannot move the cursor or reverse the line.
+/// Formats a table, padding each column to its widest cell. Cells are escaped, so that text from a caller
+/// cannot move the cursor or reverse the line.
 pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let rows: Vec<[String; N]> =
         [head.map(str::to_owned)].into_iter().chain(rows).map(|row| row.map(|cell| escaped(&cell))).collect();
@@ -16,7 +17,8 @@ pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String
     rows.iter().map(line).collect()
 }
 
-/// Escapes what a terminal would act on or hide, so that names which differ only in that look different.
+/// Escapes the characters that a terminal would act on or hide, so that names which differ only in such
+/// characters look different.
 pub fn escaped(text: &str) -> String {
     text.chars().map(|c| if misleads(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
 }

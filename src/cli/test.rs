@@ -71,7 +71,7 @@ async fn run_all<'f>(files: impl Iterator<Item = (&'f Path, &'f TestFile)> + Clo
             tested_policies.extend(policies.map(|policy| (&policy.domain, &policy.name)));
         }
     }
-    // Several files may test one policy file.
+    // List each untested policy only once, although several test files may load the same policy file.
     let untested = files
         .flat_map(|(_, file)| &file.policies)
         .filter(|of| tested_policies.insert((&of.domain, &of.name)));

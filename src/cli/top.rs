@@ -1,4 +1,4 @@
-//! `quorate top`: the hottest buckets, live, by region.
+//! `quorate top`: shows the busiest buckets live, with their traffic in each region.
 
 use super::client;
 use super::screen::{self, Polling, rate};

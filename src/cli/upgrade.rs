@@ -1,4 +1,4 @@
-//! `quorate upgrade`: turns on the features that earlier releases lack.
+//! `quorate upgrade`: finishes a rolling upgrade, by turning on the features that earlier releases lack.
 
 use super::client;
 use super::out::EXIT_NO;
@@ -8,7 +8,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
-/// The most requests for a step of the upgrade. The log of an older release takes up to 30 s to finish.
+/// How often the command asks the daemon to finish the upgrade before it gives up. With the Raft log of an
+/// older release, finishing takes up to 30 s.
 const STEPS_MAX: usize = 90;
 
 /// Finish an upgrade, once every daemon runs this release.

@@ -1,4 +1,5 @@
-//! `quorate usage`: lists or exports what buckets have used.
+//! `quorate usage`: lists or exports the usage rows, which count the tokens that each bucket has used in each
+//! window.
 
 use super::client::{self, AdminClient};
 use super::out::Stdout;
@@ -11,7 +12,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How long an export, a sum or a selection may take when the table is full.
+/// The timeout of a request for usage. Exporting, summing or filtering a full usage table may take this long.
 pub(super) const SCAN_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// List or export what customers have used.

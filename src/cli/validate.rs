@@ -153,8 +153,8 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Warns of policy keys that a region's forward-auth never sends. Compares with the policy files among those
-/// `checked`, or else with the region's own.
+/// Warns of policy keys that a region's `forward_auth` never sends. The policies come from the policy files
+/// among those `checked`, or else from the file that the region names.
 fn warn_of_unsent_keys(checked: &mut [Checked]) {
     let given = checked.iter().filter_map(|file| match &file.result {
         Ok(Content::Policies(policies)) => Some(policies.clone()),
@@ -200,8 +200,8 @@ enum Kind {
     Neither,
 }
 
-/// Detects a file's kind. Both kinds have a `policies` key (a list or a path), so any other region key
-/// decides.
+/// Detects whether a file is a region file or a policy file. Both have a `policies` key (a path or a list),
+/// so any other key of a region file decides.
 fn kind_of(root: &YamlNode) -> Kind {
     let Value::Map(entries) = &root.value else { return Kind::Neither };
     let list = entries
@@ -240,7 +240,7 @@ fn is_region_name(name: &str) -> bool {
         && name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
 }
 
-/// Takes the regions from `--regions`, else from the first region file.
+/// The regions to compute guarantees for. They come from `--regions`, or else from the first region file.
 fn find_topology(named: &[String], sources: &[Source<'_>]) -> Topology {
     let region_file = sources.iter().find_map(|source| {
         let (text, root) = source.read.as_ref().ok()?;
@@ -257,7 +257,7 @@ fn find_topology(named: &[String], sources: &[Source<'_>]) -> Topology {
     Topology { regions: known.clone().unwrap_or_else(placeholders), known, rtt }
 }
 
-/// A region file, with its tree and the policies of the file that it names.
+/// A parsed region file, with its YAML tree and the policies of the policy file that it names.
 struct Region {
     config: Config,
     root: YamlNode,

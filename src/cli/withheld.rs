@@ -1,4 +1,5 @@
-//! `quorate withheld`: shows what quotas withhold, and gives it back.
+//! `quorate withheld`: shows withheld tokens, and gives them back. A quota *withholds* tokens when it counts
+//! them as spent because a data loss, a restore or a change has left that in doubt.
 
 use super::client;
 use super::out::EXIT_NO;

@@ -1,4 +1,5 @@
-//! Measures how full the capacity limits (caps) are, for `quorate status` and the metrics.
+//! Measures how full the daemon's *caps* are, for `quorate status` and the metrics. A cap limits the number
+//! of buckets, ledgers, usage rows or customers.
 
 use arc_swap::ArcSwap;
 use quorate_config::CallerLimits;
@@ -14,15 +15,18 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The rate of new buckets is averaged over this many intervals, which is as long as a burst may last.
+/// The rate of new buckets is averaged over this many `INTERVAL`s, which is as long as a burst of new buckets
+/// may last.
 const RATE_INTERVALS: usize = 10;
-/// The assumed size of a quota's ledger, while there is no ledger to measure.
+/// The assumed size of a quota's ledger (the pool's record of one bucket), while there is no ledger to
+/// measure.
 const LEDGER_BYTES_USUAL: usize = 273;
 
 /// How full each capacity limit was when it was last measured.
 pub type Caps = Arc<ArcSwap<Vec<CapState>>>;
 
-/// Keeps `shown` and the metrics up to date. A daemon without a cluster has no `pool`.
+/// Keeps measuring the caps, and writes the results to `shown` and to the metrics. A daemon without a cluster
+/// has no `pool`.
 pub async fn watch(
     core: Arc<Core>,
     pool: Option<SharedPool>,
@@ -53,7 +57,7 @@ pub async fn watch(
     }
 }
 
-/// Each cap's name, what is used of it, and its limit.
+/// The caps that only a daemon with a pool has: each one's name, the amount in use, and the limit.
 fn member_caps(core: &Core, pool: &Pool) -> [(&'static str, u64, u64); 4] {
     let (ledgers, bytes) = (pool.ledgers().count(), pool.ledgers().bytes());
     // The number of ledgers that fit, at the average size of the existing ones.

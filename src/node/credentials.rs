@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The polls between two warnings of a certificate that expires soon: about an hour.
+/// How many polls of the files pass between two warnings that a certificate expires soon: about an hour.
 const POLLS_PER_WARNING: u32 = 720;
-/// The polls between two readings of the expiry of the certificates for Redis.
+/// How many polls of the files pass between two readings of the Redis certificates' expiry times.
 const POLLS_PER_READ: u32 = 12;
 
 /// The credentials in use, and the files that they come from.
@@ -33,7 +33,7 @@ pub struct Credentials {
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct CredentialError {
-    /// The key in `region.yaml`.
+    /// The credential's key in `region.yaml`.
     pub what: &'static str,
     /// The cause and a hint; never contains a secret.
     pub why: String,
@@ -80,7 +80,7 @@ impl Credentials {
         all.reload_one(Credential::BackOfficeToken, None).map(|()| all)
     }
 
-    /// Authorizes changes on the admin listener.
+    /// The check that authorizes requests to the admin listener.
     pub fn access(&self) -> Access {
         self.access.clone()
     }
@@ -243,7 +243,7 @@ impl Credential {
         Self::CallerTokens,
     ];
 
-    /// The key in `region.yaml`.
+    /// The credential's key in `region.yaml`.
     const fn key(self) -> &'static str {
         match self {
             Self::PeerTls => "peer_tls",

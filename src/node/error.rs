@@ -1,4 +1,4 @@
-//! Errors at the start of a region.
+//! The errors that keep a daemon from starting.
 
 use super::credentials::CredentialError;
 use quorate_raft::RaftError;

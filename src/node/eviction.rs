@@ -5,22 +5,25 @@ use quorate_limiter::Core;
 use quorate_store::StoreHealth;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Why a daemon with this store is not ready.
+/// The reason why the daemon is not ready, if its Redis evicts keys and a policy forbids that.
 pub fn not_ready(core: &Core, store: &StoreHealth) -> Option<String> {
     let (why, active) = (store.evicts.as_ref()?, core.active());
     let policy = active.in_order().find(|active| forbids_eviction(&active.policy))?;
     Some(format!("store: {}", refusal(&policy.policy.name, why)))
 }
 
-/// Keeps the limiter from using a Redis that has been set to evict ever since the daemon started. A Redis
-/// that is set to evict later goes on serving: it may never fill up, and an eviction counts as data loss.
+/// Keeps the limiter from using a Redis that has had an eviction policy ever since the daemon started. A
+/// Redis that gets one only later goes on serving: it may never fill up, and an eviction is handled as data
+/// loss.
 #[derive(Debug, Default)]
 pub struct EvictionGuard {
+    /// Whether Redis has been seen without an eviction policy since the daemon started.
     has_been_safe: AtomicBool,
 }
 
 impl EvictionGuard {
-    /// Refuses or accepts the store by its eviction setting. Call this while the store is attached.
+    /// Tells the limiter to refuse or accept the store, by its eviction setting. Call this while the daemon
+    /// has a session with the store.
     pub fn update(&self, core: &Core, store: impl FnOnce() -> StoreHealth) {
         if !self.has_been_safe.load(Ordering::Relaxed) {
             let evicts = store().evicts.is_some();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A certificate is reported this long before it expires.
+/// A warning begins this many seconds before a certificate expires.
 const WARN_BEFORE_S: i64 = 14 * 86_400;
 
 /// The expiry times of a daemon's certificates, by their keys in the region file.
@@ -38,11 +38,12 @@ impl CertificateExpiries {
         expiries
     }
 
-    /// Reads the expiry times from the files of a `section` of the region file. Call this when those files
-    /// have been put to use.
+    /// Reads the expiry times of the certificates under one `section` of the region file, such as `peer_tls`.
+    /// Call this when those files have been loaded.
     pub fn read(&self, section: &str) {
         for (key, path) in self.files.iter().filter(|(key, _)| key.starts_with(section)) {
-            // A chain expires with its first certificate to expire, and a list of authorities with its last.
+            // A certificate chain expires when its earliest certificate does, and a list of authorities when
+            // its latest does.
             let ends = tls::expiries(path).into_iter();
             let end = if key.ends_with("ca") { ends.max() } else { ends.min() };
             self.ends().extend(end.map(|end| (*key, end)));

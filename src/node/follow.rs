@@ -1,4 +1,6 @@
-//! A member follows its gateway: it proposes the gateway's changes, and reports how regions differ.
+//! Follows the rate limit configuration of a region's *gateway* (such as Envoy), from xDS or a folder. The
+//! region's member (its main daemon) proposes each change to Raft as policies, and reports how the regions'
+//! gateways differ.
 
 use super::member::MemberDaemon;
 use quorate_clock as clock;
@@ -15,12 +17,13 @@ use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The least time between two proposals. It combines a burst of changes into one version.
+/// The least time between two proposals to Raft. The pause combines a burst of changes into one policy
+/// version.
 const PROPOSE_PAUSE: Duration = Duration::from_secs(1);
 /// The most policy names in each list of a [`GatewayState`].
 const NAMES_SHOWN: usize = 20;
-/// The bytes of a log entry that the size check of an xDS version keeps free for the defaults and the audit
-/// note.
+/// The bytes of a Raft log entry that are kept free for the default settings and the audit note, when
+/// checking that an xDS configuration fits.
 const RESERVED_ENTRY_BYTES: usize = 64 * 1_024;
 
 /// Follows the gateway's configuration. This runs on every member: one without a gateway withdraws the
@@ -60,7 +63,8 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             publish(&daemon, &recorded, &followed, failure.as_ref());
         }
         is_due |= has_changed;
-        // Once the daemon has joined, its local pool has everything that its region proposed before.
+        // Propose only once the daemon has joined the cluster. Its copy of the pool then has everything that
+        // its region proposed before.
         if !(is_due && is_serving && daemon.progress().borrow().epoch.is_some()) {
             continue;
         }
@@ -93,7 +97,8 @@ fn has_value_stats(followed: &Followed) -> bool {
     policies.any(|policy| policy.gateway.as_ref().is_some_and(|rule| rule.has_value_stats()))
 }
 
-/// Checks that a source's policies fit beside those of the operator and of all other gateways.
+/// Checks that the policies of one gateway `source` fit into the cluster, beside those of the operator and of
+/// all other gateways.
 fn check_size(daemon: &MemberDaemon, source: SourceState) -> Result<(), String> {
     let recorded = recorded_in(&daemon.raft().pool().read());
     // Treat the region's other sources as having sent nothing, so that their policies stay as they are.
@@ -119,7 +124,8 @@ fn operation(proposal: Proposal, version: u64, note: ChangeNote) -> Result<Op, S
     Ok(Op::FollowGateway(Box::new(FollowGateway { region, configs: proposal.configs, change })))
 }
 
-/// Commits the proposal. A conflict is no failure: the next round merges with the newer version.
+/// Commits the proposed policies to the Raft log. A version conflict is no failure: the next round merges
+/// with the newer version.
 async fn commit(
     daemon: &MemberDaemon,
     version: u64,
@@ -160,7 +166,7 @@ async fn commit(
     }
 }
 
-/// Updates `/v1/state` and the metrics.
+/// Updates the gateways' state in `/v1/state` and in the metrics.
 fn publish(daemon: &MemberDaemon, recorded: &Recorded, followed: &Followed, failure: Option<&String>) {
     let shown = |names: &[&str]| names.iter().take(NAMES_SHOWN).map(ToString::to_string).collect();
     let states = merge::differences(recorded).map(|(config, [differs, lacks])| GatewayState {

@@ -21,13 +21,14 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 const TICK: Duration = Duration::from_millis(250);
-/// The ticks between two updates of the slower gauges, such as the store's size.
+/// How many ticks pass between two updates of the slower gauges, such as the store's size.
 const TICKS_PER_KEY_COUNT: u32 = 4;
-/// The buckets in one batch, which holds the pool's lock for a few hundred microseconds.
+/// How many buckets are scanned each time the pool is locked. That holds the lock for a few hundred
+/// microseconds.
 const BUCKETS_PER_LOCK: usize = 256;
-/// The batches of buckets per tick, which makes about 8,000 buckets per second.
+/// How many batches of buckets are scanned per tick, which makes about 8,000 buckets per second.
 const LOCKS_PER_TICK: usize = 8;
-/// A tick reads shards of the demand table until it has seen this many buckets.
+/// Each tick reads shards of the limiter's table of demand by bucket, until it has seen this many buckets.
 const DEMANDS_PER_TICK: usize = 4_096;
 const TICKS_PER_HOUR: u32 = 4 * 3_600;
 
@@ -94,15 +95,15 @@ pub fn update_raft(daemon: &MemberDaemon) {
     metrics.raft_follower_lag.set(lags.collect());
 }
 
-/// A walk over all ledgers of the pool.
+/// An incremental scan of all ledgers, the pool's records of who leases what of each bucket.
 #[derive(Debug)]
 struct PoolWalk {
     began: Micros,
-    /// The start of the last complete walk.
+    /// When the last complete scan began.
     previous_began: Micros,
     after: Option<BucketId>,
     sums: BTreeMap<u32, PolicySums>,
-    /// The time since which no policy change has been in progress.
+    /// When the scan first saw that no policy change is in progress. `None` during a change.
     settled: Option<Micros>,
 }
 
@@ -115,7 +116,7 @@ struct PolicySums {
     free: (f64, f64),
     /// The leased rate and burst, by region.
     leased: Vec<(f64, f64)>,
-    /// The highest committed fraction of any bucket's limit.
+    /// The highest fraction of any bucket's limit that is reserved or leased.
     committed: (f64, f64),
 }
 
@@ -172,7 +173,7 @@ impl PoolWalk {
 }
 
 impl PolicySums {
-    /// Adds a ledger. Returns true if its reserves and leases exceed the limit.
+    /// Adds one bucket's ledger to the sums. Returns true if its reserves and leases exceed the limit.
     fn add(&mut self, balance: &LedgerBalance) -> bool {
         self.buckets = self.buckets.saturating_add(1);
         self.frozen = self.frozen.saturating_add(u32::from(balance.frozen));
@@ -187,8 +188,8 @@ impl PolicySums {
             committed = (committed.0 + *rate, committed.1 + *burst);
         }
         let parts = ratios(committed, balance.whole);
-        // A customer may have used more than its lowered limit, or the same tokens on both sides of a
-        // partition.
+        // Cap the fractions where an excess is expected: a customer may have used more than its lowered
+        // limit, or the same tokens on both sides of a partition.
         let parts = if balance.fits_later { (parts.0.min(1.0), parts.1.min(1.0)) } else { parts };
         self.committed = (self.committed.0.max(parts.0), self.committed.1.max(parts.1));
         committed.0 > balance.whole.0 || committed.1 > balance.whole.1
@@ -211,7 +212,7 @@ fn publish(sums: &BTreeMap<u32, PolicySums>, pool: &Pool, active: &ActivePolicie
         // Only registered customers have prepaid credit.
         let division = policy.division.as_ref().filter(|_| policy.policy.is_prepaid()).unwrap_or(&running);
         let sums = sums.get(&policy.id).unwrap_or(&none);
-        // Reserves are committed even for a bucket without a ledger.
+        // The regions' reserves count as committed even for a bucket without a ledger.
         let whole = policy.policy.scale.shown(division.burst + division.overshoot());
         let at_least = ratios(balance.reserved, (division.rate, whole));
         let of = |of| PolicyOf { policy: policy.policy.name.to_string(), of };
@@ -257,7 +258,8 @@ fn parts(
     parts
 }
 
-/// A walk over this region's demand table that finds each policy's deepest overdraft.
+/// An incremental scan of this region's active buckets, which finds each policy's deepest *overdraft*: the
+/// tokens that `approximate` mode has admitted ahead of a lease.
 #[derive(Debug, Default)]
 struct OverdraftWalk {
     shard: usize,
@@ -281,8 +283,8 @@ impl OverdraftWalk {
                 let Some(policy) = active.policy_of(demand.policy, demand.bucket, start) else { continue };
                 let (level, at) = demand.level();
                 let used = overdraft(&policy, level, if at == Micros::ZERO { at } else { now - at });
-                // A customer's bucket may have another overdraft than its policy. Scale to the policy's,
-                // since the gauge is compared with that.
+                // A customer's bucket may allow a different overdraft than its policy does. Scale to the
+                // policy's overdraft, since the gauge is compared with that.
                 let usual =
                     active.policy(demand.policy).map_or(Tokens::ZERO, |shared| shared.share.overdraft);
                 let used = used.mul_div(usual.0, policy.share.overdraft.0);
@@ -302,8 +304,8 @@ impl OverdraftWalk {
     }
 }
 
-/// The overdraft in use by a bucket that had `level` at time `ago`, not counting debt. Stored levels count
-/// from the overdraft's floor.
+/// The tokens of overdraft that a bucket uses now, if it had this `level` a time `ago`. Debt does not count.
+/// A stored level includes the unused overdraft, so 0 means that all of it is used.
 fn overdraft(policy: &ActivePolicy, level: Tokens, ago: Micros) -> Tokens {
     let mut level = Level::new(level);
     level.accrue(policy.shape.rate(), ago, Tokens::MAX);

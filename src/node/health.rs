@@ -1,7 +1,8 @@
 //! Finds out whether the region is *degraded*: it may still decide, but something that it relies on is
 //! missing.
 //!
-//! One list feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always agree.
+//! One list of causes feeds the log, `/readyz`, `quorate status`, the console and the metrics, so they always
+//! agree.
 
 use super::member::MemberDaemon;
 use quorate_admin::{Admin, StandbyControl as _, own_clock};
@@ -20,16 +21,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the quorum must be missing before the region counts as degraded. An ordinary election takes less.
 pub const QUORUM_AFTER: Duration = Duration::from_secs(3);
+/// The cause of degradation while calls to Redis fail, so that `on_store_failure` decides.
 pub const ENFORCEMENT: &str = "enforcement";
 /// How long calls to Redis must fail before the region counts as degraded. A planned failover of Redis takes
 /// less.
 pub const ENFORCEMENT_AFTER: Duration = Duration::from_secs(3);
-/// How long lease requests must commit late before the region counts as degraded. A single stall has its
-/// effect for less.
+/// How long lease requests must keep committing late before the region counts as degraded. The effect of a
+/// single stall ends sooner.
 pub const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// A lasting cause is logged again this often, so that the tail of the log shows it.
+/// A lasting cause of degradation is logged again this often, so that the tail of the log shows it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A health check for one cause of degradation.
 struct Check {
     cause: &'static str,
     /// The cause must last this long to count, so that ordinary elections and changes raise no alarm.
@@ -38,7 +41,7 @@ struct Check {
     find: fn(Inputs<'_>) -> Option<String>,
 }
 
-/// What a check may read.
+/// What a health check may read.
 #[derive(Clone, Copy)]
 struct Inputs<'a> {
     daemon: &'a MemberDaemon,
@@ -75,7 +78,8 @@ pub struct CauseTracker {
 }
 
 impl CauseTracker {
-    /// Logs the start, changes and end of a cause, and returns it once it has lasted for `after`.
+    /// Records what a check has `found`, and logs the start, changes and end of the `cause`. Returns the
+    /// degradation once it has lasted for `after`.
     pub fn update(&mut self, cause: &str, after: Duration, found: Option<String>) -> Option<Degradation> {
         let Some(detail) = found else {
             if std::mem::take(self).logged.is_some() {
@@ -97,7 +101,7 @@ impl CauseTracker {
     }
 }
 
-/// Keeps the causes and their metrics up to date until the drain begins.
+/// Keeps the causes of degradation and their metrics up to date, until the daemon begins to shut down.
 pub async fn run(daemon: Arc<MemberDaemon>, admin: Arc<Admin>) {
     tokio::select! {
         () = run_checks(&daemon, &admin) => {}

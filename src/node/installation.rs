@@ -1,7 +1,11 @@
-//! A member's side of the [check that its Redis belongs to its data folder](quorate_store::installation).
+//! The daemon's side of the [check that its Redis belongs to its data folder](quorate_store::installation).
+//! The check keeps a member (a region's main daemon) from using Redis with a wrong, empty or outdated folder.
+//!
+//! An *installation* is one data folder, with the daemons that run on it. Redis has a record of the
+//! installation that owns it, and of how far that one's Raft log has advanced.
 //!
 //! An empty data folder is checked before Raft fills it, so that a refusal leaves it empty for a restore.
-//! Every folder is checked again before each session.
+//! Every folder is checked again before each new session with Redis.
 
 mod ban;
 mod folder_record;
@@ -27,13 +31,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A Redis that has not answered by then counts as unreachable, and `on_store_failure` decides meanwhile.
+/// How long the check waits for Redis. After that Redis counts as unreachable, and `on_store_failure` decides
+/// until it answers.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
-/// How often the installation's record in Redis is updated from the log.
+/// How often the installation's record in Redis is updated from the Raft log.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
-/// The pool applies an entry this soon after its commit is on the disk.
+/// The time within which the pool applies a Raft log entry, once its commit is on the disk.
 const APPLIED_WITHIN: Duration = Duration::from_millis(5);
-/// How long a stopping daemon waits for Redis to take its last record.
+/// How long a stopping daemon waits for its last update of the installation's record in Redis.
 const LAST_WRITE_WITHIN: Duration = Duration::from_secs(1);
 
 const UNCONFIRMED: &str = "store: this installation is new and unconfirmed: its data_dir was empty, and only Redis can tell whether another one has the region's customers and usage";
@@ -41,6 +46,8 @@ const UNCONFIRMED: &str = "store: this installation is new and unconfirmed: its 
 /// What the check at the start has found out about a data folder that was empty.
 pub struct EmptyFolder {
     origin: Origin,
+    /// What earlier daemons left in Redis, if the check saw it stay unchanged. Their silence then need not be
+    /// waited for again.
     silent: Option<Traces>,
 }
 
@@ -48,8 +55,8 @@ pub struct EmptyFolder {
 /// Redis and an empty data folder.
 ///
 /// # Errors
-/// The member would found a cluster on another installation's Redis, or in the place of a log that it has
-/// lost and that no peer has.
+/// The member would found a new cluster although Redis belongs to another installation, or although it has
+/// lost a Raft log that no peer has.
 pub async fn check_empty_folder(
     config: &Config,
     raft: &RaftConfig,
@@ -75,8 +82,8 @@ pub async fn check_empty_folder(
         (Ok(_), Some(ban)) => refusal::of_banned_empty_folder(config, &ban.refusal),
         (Err(refusal), ban) => {
             let why = refusal::of_empty_folder(config, &refusal);
-            // If the owner has stopped, this folder is most likely the owner's own, with its volume missing.
-            // So ban it only if Redis is in use.
+            // Ban the folder only if Redis is in use. If Redis' owner has stopped, this folder is most likely
+            // that owner's own, with its volume not mounted.
             if refusal.objection == InstallationConflict::InUse || ban.is_some() {
                 Ban { key_space, refusal }.put_on_empty_folder(&config.data_dir);
             }
@@ -95,17 +102,20 @@ fn may_replace(config: &Config) -> MayReplace {
     }
 }
 
-/// Runs the installation check for a member that has a Redis, and tells Redis how far the log has advanced.
+/// Runs the installation check for a member that has a Redis, and records in Redis how far the Raft log has
+/// advanced.
 pub struct InstallationGuard {
     check: Arc<InstallationCheck>,
     raft: Raft,
     key_space: String,
     /// The data folder's record of the check, as it was at the start.
     folder_record: FolderRecord,
-    /// The folder's origin and commit index, as they are presented to Redis.
+    /// The data folder's origin and Raft commit index at the start, which the check compares with the record
+    /// in Redis.
     folder_at_start: Unconfirmed,
-    /// Whether the log's commit index may be written to Redis. That must wait until the folder's record has
-    /// no `unconfirmed` commit, which the next daemon would present and Redis would refuse as an old copy.
+    /// Whether the Raft commit index may be written to Redis. That must wait until the folder's saved record
+    /// has no `unconfirmed` commit. The next daemon would present that older commit, and be refused as an old
+    /// copy.
     may_publish_commits: AtomicBool,
 }
 
@@ -126,7 +136,8 @@ impl InstallationGuard {
         let mut folder_record =
             if empty.is_some() { FolderRecord::default() } else { FolderRecord::read(&config.data_dir) };
         if folder_record.session.is_some_and(|then| then != session) && !has_peers(raft) {
-            // The log is a newer one, or a release that ignores the folder's record has served from it.
+            // The folder's record is out of date: the Raft log was replaced by a newer one, or a release that
+            // ignores the record has served from it.
             folder_record.clear();
         }
         let ban = folder_record.ban.as_ref().filter(|ban| ban.applies(&key_space, may_replace(config)));
@@ -178,15 +189,16 @@ impl InstallationGuard {
         Arc::clone(&self.check)
     }
 
-    /// Why a new installation is not ready.
+    /// The reason why the daemon is not ready, if it has founded a new installation that Redis has not
+    /// confirmed yet.
     pub fn problem(&self) -> Option<String> {
         let is_open =
             matches!(*self.check.watch_progress().borrow(), CheckProgress::Pending | CheckProgress::Watching);
         (is_open && self.folder_at_start.origin == Origin::Founded).then(|| UNCONFIRMED.to_owned())
     }
 
-    /// Returns once the member may serve callers: Redis has confirmed it, or is unreachable. A refusal makes
-    /// [`Self::run`] fail the daemon.
+    /// Returns once the member may serve callers: the check against Redis has passed, or Redis is
+    /// unreachable. If the check fails, [`Self::run`] ends the daemon.
     pub async fn await_verdict(&self) {
         let mut findings = self.check.watch_progress();
         let _ = timeout(ANSWER_WITHIN, findings.wait_for(|finding| *finding != CheckProgress::Pending)).await;
@@ -216,7 +228,8 @@ impl InstallationGuard {
                 CheckProgress::Refused(refusal) => {
                     folder_record.unconfirmed = (!is_confirmed).then_some(self.folder_at_start);
                     folder_record.is_old_copy = refusal.objection == InstallationConflict::OldCopy;
-                    // Another installation that merely found Redis empty must not lock out the owner.
+                    // Ban the folder only if it does not own this Redis. Another installation that merely
+                    // found Redis empty must not lock out the owner.
                     let is_owner = folder_record.confirmed_by.as_ref() == Some(&self.key_space)
                         && !refusal.has_superseded(&describe(config, &self.raft));
                     let ban = Ban { key_space: self.key_space.clone(), refusal: refusal.clone() };
@@ -238,8 +251,9 @@ impl InstallationGuard {
                 return parts.fail(self.explain(config, refusal));
             }
             self.may_publish_commits.store(is_confirmed && saved.unconfirmed.is_none(), Ordering::SeqCst);
-            // If this turns out to be the wrong folder, nobody will bill the requests that it has admitted,
-            // so tell Redis of a gap. A backlog that an old copy brought along has been counted already.
+            // If this turns out to be the wrong folder, nobody will bill the requests that it has admitted.
+            // So record a gap in usage in Redis. Deferred charges that came with an old copy of the folder
+            // have been counted already.
             let has_admitted =
                 || self.folder_record.unconfirmed.is_some() || core.metrics().requests() != [0, 0];
             let has_gap = match is_confirmed {
@@ -258,8 +272,8 @@ impl InstallationGuard {
         }
     }
 
-    /// Logs which installation the member replaces, and carries over that one's gaps in usage which this log
-    /// lacks.
+    /// Logs which installation this one replaces in Redis. If that one may have lost usage and this Raft log
+    /// does not know, records a gap in usage.
     fn take_over(&self, parts: &NodeParts, basis: InstallationBasis, former: Option<&Record>) {
         let owner =
             former.map_or("one of 0.5.0 or older".into(), |record| refusal::name(&record.installation));
@@ -299,7 +313,8 @@ impl InstallationGuard {
         parts.core().gaps().add();
     }
 
-    /// Updates the installation's record from the log. Returns whether the log has customers or usage.
+    /// Updates the installation's record in Redis from the Raft log. Returns whether the log has customers or
+    /// usage.
     fn update(&self, config: &Config, has_unlogged_gap: bool, with_commit: bool) -> bool {
         let (has_customers_or_usage, last_gap) = {
             let pool = self.raft.pool();
@@ -330,8 +345,8 @@ impl InstallationGuard {
         self.check.update(|condition| condition.phase = Phase::Stopping);
     }
 
-    /// Tells a successor that it need not wait, and that the data folder has no backlog. Call this after the
-    /// last commit.
+    /// Records in Redis that a successor need not wait, provided that no deferred charges remain in the data
+    /// folder. Call this after the last Raft commit.
     pub async fn finish_stop(&self, parts: &NodeParts) {
         self.update(parts.config(), parts.core().gaps().unlogged().is_some(), true);
         if !parts.core().has_backlog() {
@@ -355,17 +370,18 @@ fn describe(config: &Config, raft: &Raft) -> Installation {
     }
 }
 
-/// The dataset and the number of sessions that the log records for the region, and the region's last session.
+/// What the Raft log knows of the region's Redis: the id of its data and its number of sessions, and then the
+/// id of its last session.
 fn logged_data(raft: &Raft, region: &str) -> (LoggedData, u64) {
     let pool = raft.pool();
     let pool = pool.read();
     let Some(me) = pool.region(region) else { return Default::default() };
     let (epoch, session) = pool.epoch(me);
-    // A restore adds 2^32 to the epoch.
+    // The low 32 bits of the epoch count the sessions, since a restore adds 2^32.
     (LoggedData { dataset_id: pool.cluster().dataset_id(me), sessions: epoch as u32 }, session)
 }
 
-/// Whether the log can get entries from other nodes.
+/// Whether the Raft log can get entries from other nodes.
 fn has_peers(raft: &Raft) -> bool {
     raft.pool().read().members().filter(|member| member.phase != MemberPhase::Removed).count() > 1
 }

@@ -1,4 +1,5 @@
-//! The shared state of a running member, its tasks and its readiness.
+//! The shared state of a running *member*, with its tasks and its readiness. A member is a region's main
+//! daemon: it runs Raft, and the *lease loop* that takes and renews the region's leases.
 
 use super::capacity::{self, Caps};
 use super::parts::{NodeParts, count_keys, watch_partition};
@@ -23,25 +24,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A member with more committed entries than this to apply is not ready.
+/// A member is not ready while more than this many committed Raft entries wait to be applied.
 const LAG_MAX: u64 = 1_000;
-/// How long a restarted member waits before it resumes without a quorum. With one it joins sooner, even after
-/// an election.
+/// How long a restarted member waits for a Raft quorum before it serves without one. With a quorum it joins
+/// sooner than this, even after an election.
 const JOIN_WITHIN_MS: u64 = 5_000;
-/// Without a quorum, a member relies on its own copy of the pool after this long.
+/// How long a member waits for its copy of the pool to catch up. Without a quorum, it then relies on the copy
+/// that it has.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
 
-/// Shared by a member's background tasks.
+/// The state that a member's background tasks share.
 pub struct MemberDaemon {
     parts: Arc<NodeParts>,
     raft: Raft,
     progress: watch::Receiver<LoopProgress>,
     policy_file: PolicyFile,
     gateways: Arc<ArcSwap<Vec<GatewayState>>>,
-    /// Set on a standby. The other fields are then those of its witness.
+    /// Set if this daemon is a region's standby. The other fields then belong to the witness as which it
+    /// takes part in Raft.
     standby: Option<Arc<Standby>>,
-    /// Set by the first join, or once a restarted member finds no quorum. From then on the region stays ready
-    /// without one, and serves from its reserve and leases.
+    /// Set once the region has first joined the cluster, or a restarted member has found no quorum. From then
+    /// on the region stays ready without a quorum, and serves from its reserve and leases.
     joined: AtomicBool,
 }
 
@@ -163,13 +166,13 @@ impl MemberDaemon {
         self.gateways.store(Arc::new(states));
     }
 
-    /// Whether the region knows the policies and has a store session. It may spend the tokens that it holds
-    /// before it has joined the cluster.
+    /// Whether the region can answer callers: it knows the policies and has a session with its store. It may
+    /// spend the tokens that it holds before it has joined the cluster.
     pub fn can_decide(&self) -> bool {
         let (core, has_policies) = (self.core(), self.progress.borrow().policies > 0);
         let active = core.active();
-        // Accept no callers while quotas lack the time: a proxy that has not noticed the restart would pass
-        // the errors on.
+        // Accept no callers while quotas lack cluster time: a proxy that has not noticed the restart would
+        // pass the errors on.
         let lacks_time = active.has_windows && core.time().now().is_none();
         has_policies && self.parts.is_attached() && !active.awaits_store && !lacks_time
     }
@@ -202,7 +205,8 @@ impl MemberDaemon {
                 "raft: no policies yet; a quorum of regions must be up once to found the cluster".into(),
             );
         }
-        // A ready region stays ready while the first limits of a gateway that had none come into force.
+        // Wait for the gateway only if the region is not ready yet. A ready region stays ready while its
+        // gateway's first limits come into force.
         if core.metrics().ready.get() == 0 && self.awaits_gateway() {
             why.push("gateway: no configuration is in force yet; see `quorate status`".into());
         }
@@ -247,7 +251,8 @@ impl MemberDaemon {
         pool.gateway_configs().next().is_none() || pool.policies().next().is_some()
     }
 
-    /// Explains if the region is removed, is leaving, or disagrees with the cluster about being a witness.
+    /// The reason why the region is not ready, if it is removed, is leaving, or disagrees with the cluster
+    /// about being a witness.
     fn membership_problem(&self, status: &RaftStatus) -> Option<String> {
         let region = &self.config().region;
         let pool = self.raft.pool();

@@ -1,4 +1,4 @@
-//! How a member enters the Raft group at its start, and leaves it when it stops.
+//! How a member (a region's main daemon) enters the Raft group at its start, and leaves it when it stops.
 
 use super::credentials::Credentials;
 use super::error::NodeError;
@@ -15,12 +15,13 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// How long a start waits for its peers before it opens a temporary admin server. Running peers answer within
-/// this time.
+/// How long a starting daemon waits for its peers before it opens a temporary admin server. Running peers
+/// answer within this time.
 const WAIT_WITHOUT_ADMIN_SERVER: Duration = Duration::from_millis(300);
-/// The time that a handover of leadership gets for the successor's disk, on top of its two round trips.
+/// The time that a handover of Raft leadership allows for the successor's disk write, on top of two round
+/// trips.
 const HANDOVER_SLACK: Duration = Duration::from_secs(1);
-/// How long a stopping member waits for a snapshot that shortens its next start.
+/// How long a stopping member waits for a Raft snapshot, which shortens its next start.
 const LAST_SNAPSHOT_WITHIN: Duration = Duration::from_secs(3);
 
 /// Waits until the cluster knows this daemon, and returns what [`start_raft`] needs.
@@ -37,7 +38,8 @@ pub async fn await_admission(
     let mut raft = raft_config(config);
     raft.node_id = wait_for_node_id(&raft, admin, credentials).await?;
     if !config.cluster.names().contains(&config.region) {
-        // A standby that was added later. Its peers know its URL from the log.
+        // This is a standby that was added after the founding, so `cluster.regions` lacks it. Its peers know
+        // its URL from the Raft log.
         let scheme = if config.peer_tls.is_some() { "https" } else { "http" };
         raft.regions.push((config.region.clone(), format!("{scheme}://{}", config.listen.peer)));
     }
@@ -46,8 +48,8 @@ pub async fn await_admission(
 
 /// Starts Raft, which serves its peers at `address` until [`leave`].
 ///
-/// Raft asks the peers as it starts. If the address were bound by then, members that start together would
-/// each wait for the others' answers until their calls time out.
+/// The address is bound only after Raft has started, because Raft calls its peers as it starts. Otherwise
+/// members that start together would each wait for the others' answers until their calls time out.
 pub async fn start_raft(
     config: RaftConfig,
     address: SocketAddr,
@@ -113,7 +115,8 @@ pub async fn leave(raft: &Raft) {
     raft.shutdown().await;
 }
 
-/// Hands leadership over. An election would leave every region without leases for seconds.
+/// Hands Raft leadership to another voter, if this node leads. An election would keep every region from
+/// getting leases for seconds.
 async fn step_down(raft: &Raft) {
     let status = raft.status();
     if status.role != RaftRole::Leader || status.is_partitioned() {

@@ -1,4 +1,5 @@
-//! Warns about regions that are only in the region file, because the cluster's regions live in its log.
+//! Warns about regions that the region file lists but the cluster lacks. Editing the file adds no region,
+//! because the Raft log holds the cluster's membership.
 
 use super::member::MemberDaemon;
 use quorate_config as config;
@@ -6,7 +7,7 @@ use quorate_pool::MemberPhase;
 use quorate_raft::add_command;
 use std::sync::Arc;
 
-/// Compares the file with the cluster, once the region has caught up.
+/// Compares the region file with the cluster's regions, once this daemon has caught up with the Raft log.
 pub async fn warn(daemon: Arc<MemberDaemon>) {
     daemon.catch_up().await;
     let pool = daemon.raft().pool();

@@ -2,11 +2,11 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The descriptors kept for peers, admin, the store, the log and the listeners. If callers took every
-/// descriptor, the region could not reach its peers.
+/// The file descriptors kept for peers, the admin API, Redis, the Raft log and the listeners. If callers took
+/// every descriptor, the region could not reach its peers.
 const RESERVED_FILES: u64 = 256;
-/// The soft limit to ask for if there is no hard limit: the `OPEN_MAX` of macOS. That system refuses an
-/// unlimited soft limit, and starts at 256.
+/// The soft limit on open files to ask for if there is no hard limit: the `OPEN_MAX` of macOS. That system
+/// refuses an unlimited soft limit, and starts at 256.
 const FILES_WITHOUT_HARD_LIMIT: u64 = 10_240;
 
 /// The most connections per listener that the descriptor limit allows. First raises the soft limit to the

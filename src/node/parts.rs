@@ -1,4 +1,6 @@
-//! The parts that every kind of daemon has.
+//! The parts that every kind of daemon has: its settings, credentials, store (Redis or memory), limiter state
+//! and readiness. A *member* is a region's main daemon, and a *replica* a further one that serves callers
+//! from the same Redis.
 
 use super::credentials::Credentials;
 use super::error::NodeError;
@@ -29,7 +31,8 @@ use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, sleep};
 
 const KEY_COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// Once its last receipt has expired, a window becomes final and loses its keys within about this time.
+/// The usual time until a quota window becomes final and its keys leave the store, after its last receipt
+/// (what the store remembers of a request with an id or named costs) has expired.
 const FINAL_WITHIN: Micros = Micros::seconds(120);
 const PARTITION_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -51,7 +54,7 @@ impl DaemonKind {
     }
 }
 
-/// Shared by the node, its role and their tasks.
+/// The state that a daemon's `Node`, its `Role` and their tasks share.
 pub struct NodeParts {
     config: Config,
     credentials: Arc<Credentials>,
@@ -68,7 +71,7 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    /// Builds the parts. A member has `raft`, and with a Redis also `installation`.
+    /// Builds the parts. Only a member has `raft`, and only a member with a Redis has `installation`.
     pub fn new(
         config: Config,
         kind: DaemonKind,
@@ -146,7 +149,7 @@ impl NodeParts {
         self.is_draining.store(true, Ordering::Relaxed);
     }
 
-    /// Opens the file for charges that wait for the store. Only a member has a disk for it.
+    /// Opens the file that keeps deferred charges while the store is down. Only a member has a disk for it.
     pub fn open_backlog(&self, kind: DaemonKind) -> BacklogFile {
         match kind {
             DaemonKind::Member => BacklogFile::open(&self.core, &self.config.data_dir),
@@ -154,8 +157,9 @@ impl NodeParts {
         }
     }
 
-    /// Waits until the store has taken the charges that `allow_and_count` has deferred, and credit
-    /// has paid for what was admitted beyond the plans' quotas.
+    /// Waits for two things, or until the `deadline`. The store must have taken the charges that
+    /// `allow_and_count` has deferred. Prepaid credit must have paid for what was admitted beyond the plans'
+    /// quotas.
     pub async fn await_deferred(&self, deadline: StopDeadline) {
         let charges = &self.core.metrics().deferred_charges;
         let is_pending = || charges.get() > 0 || self.core.first_window_in_debt().is_some();
@@ -182,7 +186,7 @@ impl NodeParts {
         self.degraded.send_replace(causes);
     }
 
-    /// Reports a failure that ends the daemon. The first one counts.
+    /// Reports a failure that ends the daemon. Only the first report is kept.
     pub fn fail(&self, why: String) {
         let _ = self.failure.set(why);
     }
@@ -191,7 +195,7 @@ impl NodeParts {
         self.failure.wait().await.clone()
     }
 
-    /// Has the limiter refuse a Redis that has been set to evict keys ever since the daemon started.
+    /// Makes the limiter refuse a Redis that has had an eviction policy ever since the daemon started.
     pub fn check_eviction(&self) {
         if self.is_attached() {
             self.eviction.update(&self.core, || self.store.health());
@@ -204,7 +208,8 @@ impl NodeParts {
         metrics.waiting.set(i64::try_from(self.core.demand().waiting()).unwrap_or(i64::MAX));
     }
 
-    /// Starts the workers that serve callers. `connect` runs on each one's thread.
+    /// Starts the worker threads that serve callers. `connect` runs on each of them, and opens its connection
+    /// to the store.
     pub async fn serve<S: Store>(
         &self,
         listeners: Listeners<Listener>,
@@ -275,7 +280,7 @@ pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig
         }),
         tls: redis.tls.clone().map(|RedisTls { ca, identity }| ClientFiles {
             ca,
-            // As in envoyproxy/ratelimit.
+            // In the place of envoyproxy/ratelimit, trust the system's authorities too, as that service does.
             trusts_system: config.ratelimit.is_some(),
             identity,
         }),
@@ -292,7 +297,8 @@ pub fn redis_config(config: &Config, redis: &config::RedisConfig) -> RedisConfig
     }
 }
 
-/// Reports the store's key count to the limit on new buckets. A replica gets it from its member.
+/// Keeps telling the limiter how many keys the store has, so that it can cap new buckets. A replica does not
+/// run this: it gets the count from its member.
 pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
     loop {
         if let AnyStore::Memory(embedded) = &store {
@@ -314,7 +320,7 @@ pub async fn count_keys(store: AnyStore, core: Arc<Core>) -> Infallible {
     }
 }
 
-/// Tells the limiter whether Raft reaches a majority.
+/// Keeps telling the limiter whether Raft reaches a majority of the voters.
 pub async fn watch_partition(raft: Raft, core: Arc<Core>) -> Infallible {
     loop {
         core.faults().set_pool_stale(raft.status().is_partitioned());

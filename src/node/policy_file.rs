@@ -1,7 +1,8 @@
 //! Applies the region's policy file if it has changed, at a start and at SIGHUP.
 //!
-//! Policies also change through the admin API and in other regions. So the member keeps a copy of the file as
-//! it last read it, and applies a changed file only while the policies in force still equal that copy:
+//! Policies also change through the admin API and in other regions. So the member (the region's main daemon)
+//! keeps a copy of the file as it last read it. It applies a changed file only while the policies in force
+//! still equal that copy:
 //!
 //! | the file is | and the policies in force are | so the member |
 //! | --- | --- | --- |
@@ -24,17 +25,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// The copy's name in the data folder.
+/// The name, in the data folder, of the copy of the policy file as it was last read.
 const COPY_FILE: &str = "policies-last-read.yaml";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a file that is not in force is read again.
+/// How often a policy file that could not be applied is read again.
 const REREAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the rest of the member knows of its policy file.
+/// The state of the policy file, as the daemon's other tasks see it.
 #[derive(Debug, Default)]
 pub struct PolicyFile {
     reload_requested: Notify,
-    /// The file has changed while the daemon was stopped, and the first attempt to apply it is under way.
+    /// True if the policy file has changed while the daemon was stopped, and the first attempt to apply it
+    /// has not finished.
     is_pending: AtomicBool,
     problem: watch::Sender<Option<String>>,
 }
@@ -52,7 +54,7 @@ impl PolicyFile {
         self.reload_requested.notify_one();
     }
 
-    /// Whether a changed file is about to be applied, for which readiness waits.
+    /// Whether a changed policy file is about to be applied. The daemon is not ready until then.
     pub fn is_pending(&self) -> bool {
         self.is_pending.load(Ordering::Relaxed)
     }
@@ -66,7 +68,7 @@ impl PolicyFile {
 /// A policy file's content.
 struct ParsedFile {
     text: String,
-    /// Sorted by name, since their order in a file changes no limit.
+    /// The file's policies, sorted by name, since their order in a file changes no limit.
     policies: Vec<Policy>,
 }
 
@@ -127,7 +129,8 @@ impl PolicyFileFollower<'_> {
         }
     }
 
-    /// Applies the file if it has changed, and then watches for it to come into force in another way.
+    /// Applies the file if it has changed. If that fails, keeps watching until the file and the policies in
+    /// force agree again, for example through the admin API.
     async fn apply_and_watch(&mut self) -> std::convert::Infallible {
         let (state, mut progress) = (self.daemon.policy_file(), self.daemon.progress().clone());
         let file = ParsedFile::read(self.path.to_owned()).await;
@@ -154,7 +157,8 @@ impl PolicyFileFollower<'_> {
                 self.save_copy(&file).await;
                 state.problem.send_replace(None);
             }
-            // An operator may also correct the file.
+            // Wait for new policies. While there is a problem, also reread the file, since an operator may
+            // correct it.
             tokio::select! {
                 Ok(()) = async { progress.wait_for(|now| now.policies > version).await.map(drop) } => {}
                 () = tokio::time::sleep(REREAD_INTERVAL), if state.problem().is_some() => {}

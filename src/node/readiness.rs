@@ -12,10 +12,10 @@ use tokio::time::Instant;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The polling interval during a normal start. It is short, because the first callers are waiting.
 const STARTING_INTERVAL: Duration = Duration::from_millis(5);
-/// A daemon that is not ready by then logs a warning.
+/// A daemon that is not ready this long after its start logs a warning.
 const USUAL_START: Duration = Duration::from_secs(3);
-/// A member that is not ready by then logs a warning. It gets longer, since its start may include an
-/// election.
+/// A daemon that runs Raft logs a warning if it is not ready this long after its start. It gets longer than
+/// others, since its start may include an election.
 const USUAL_MEMBER_START: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -35,13 +35,14 @@ impl Readiness {
         self.can_decide.subscribe()
     }
 
-    /// Becomes true, and stays so, once the daemon has been ready, or has answered callers and lacked only
-    /// its Redis.
+    /// Whether the daemon has finished starting: it has been ready once, or has answered callers while
+    /// lacking only its Redis. Stays true afterwards.
     pub fn has_started(&self) -> bool {
         self.has_started.load(Ordering::Relaxed)
     }
 
-    /// Keeps the flags for ready, able to decide and started up to date, and reports a fatal error of Raft.
+    /// Keeps the flags `is_ready`, `can_decide` and `has_started` up to date, and reports a fatal error of
+    /// Raft.
     pub async fn monitor(&self, role: &Role) {
         let (parts, began) = (role.parts(), Instant::now());
         let usual_start = if role.member().is_some() { USUAL_MEMBER_START } else { USUAL_START };
@@ -66,7 +67,8 @@ impl Readiness {
             }
             self.is_ready.send_if_modified(|was| std::mem::replace(was, is_ready) != is_ready);
             let can_decide = !*self.can_decide.borrow() && role.can_decide();
-            // Check for eviction before callers are let in, so that they find the store checked.
+            // Check Redis' eviction policy before callers are let in, so that none is served from an
+            // unchecked store.
             parts.check_eviction();
             if can_decide {
                 self.can_decide.send_replace(true);
@@ -89,7 +91,8 @@ fn lacks_only_redis(role: &Role, why: &[String]) -> bool {
         && subjects(why).iter().all(|subject| subject == "store")
 }
 
-/// What the reasons are about, such as `store`. Their details may change with every attempt.
+/// The prefix of each reason for not being ready, such as `store`. The rest of a reason may change with every
+/// attempt.
 fn subjects(why: &[String]) -> Vec<String> {
     why.iter().filter_map(|reason| reason.split(':').next()).map(str::to_owned).collect()
 }

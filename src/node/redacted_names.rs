@@ -1,8 +1,8 @@
-//! Refuses to start after a change of `redact` or its key that would cut customers off from their plans and
-//! credit.
+//! Refuses to start after a change of `redact` or `redact_key` that would cut customers off from their plans
+//! and credit.
 //!
-//! A customer is stored under the hash of a redacted name. With another hash, or none, its requests would be
-//! those of a free user.
+//! If its name is redacted, a customer is stored under a hash of that name. With another hash, or none, its
+//! requests would count as those of an unregistered tenant.
 
 use super::error::NodeError;
 use quorate_config::Config;
@@ -10,11 +10,11 @@ use quorate_os::durable;
 use quorate_raft::Raft;
 use std::collections::BTreeMap;
 
-/// The file in the data folder with a fingerprint of the last start's settings: for each redacted key, its
-/// hash of the empty value.
+/// The file in the data folder with a fingerprint of the last start's redaction settings. For each redacted
+/// key, it has the hash of the empty value.
 const FILE: &str = "redaction.json";
 
-/// Compares the settings with those of the last start, and notes them for the next.
+/// Compares the redaction settings with those of the last start, and saves them for the next.
 pub fn check(config: &Config, raft: &Raft) -> Result<(), NodeError> {
     let (path, redaction) = (config.data_dir.join(FILE), quorate_wiring::redaction(config));
     let now: BTreeMap<String, String> =

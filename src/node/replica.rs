@@ -1,4 +1,5 @@
-//! A replica follows its member through their Redis. It has no Raft, no lease loop and no disk.
+//! Runs a *replica*: a further daemon that serves a region's callers. It follows the region's *member* (its
+//! main daemon) through the Redis that they share. It runs no Raft, takes no leases and has no disk.
 
 use super::error::NodeError;
 use super::health::{CauseTracker, ENFORCEMENT, ENFORCEMENT_AFTER, QUORUM_AFTER, unreachable_shards};
@@ -14,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A member counts as silent after this long. It publishes every second.
+/// The member counts as silent once it has published nothing to Redis for this long. It normally publishes
+/// every second.
 const MEMBER_SILENT_AFTER: Micros = Micros::seconds(3);
 const NO_LEASES: &str = "this region's member is away or has no quorum, so pooled limits follow their `on_partition`; run `quorate status` against the member";
 
@@ -49,12 +51,12 @@ impl Replica {
         &self.follower
     }
 
-    /// A connection for the calling worker thread.
+    /// A Redis connection for the calling worker thread.
     pub fn worker_store(&self) -> ReplicaStore<RedisStore> {
         self.follower.store(self.store.worker())
     }
 
-    /// The connection of the background tasks.
+    /// The Redis connection that the background tasks share.
     pub fn shared_store(&self) -> ReplicaStore<RedisStore> {
         self.follower.store(self.store.clone())
     }
@@ -67,8 +69,8 @@ impl Replica {
         }
     }
 
-    /// Tells operators where to ask about the cluster, which a replica cannot show, or why no member can be
-    /// asked.
+    /// The answer to an operator who asks a replica about the cluster, which it cannot show. It gives the
+    /// member's address, or says that the member is silent.
     pub fn where_to_ask(&self) -> String {
         let place = self.follower.admin_url().map(|url| format!(" at {url}")).unwrap_or_default();
         let silence = self.follower.member_silence().filter(|silence| *silence > MEMBER_SILENT_AFTER);
@@ -89,8 +91,8 @@ impl Replica {
         self.parts.core().metrics().replicas.member_silence.set(silence.to_duration().as_secs_f64());
     }
 
-    /// Reports when the region gets no leases or a shard is down, and wakes the follower when it has news for
-    /// the member.
+    /// Marks the replica as degraded while the region gets no leases or a Redis shard is down. Also wakes the
+    /// `follower` when the store's session or the readiness changes, so that the member learns of it.
     async fn watch(&self) {
         let mut is_ready = self.parts.readiness().is_ready();
         let mut sessions = self.store.session();

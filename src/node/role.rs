@@ -1,4 +1,6 @@
-//! The behaviour that differs between the kinds of daemon, once their common parts are built.
+//! The behaviour that differs between the kinds of daemon: a *member* (a region's main daemon, which runs
+//! Raft), a *replica* (which only serves callers from its member's Redis) and a *standalone* daemon (which
+//! has no cluster).
 
 use super::member::MemberDaemon;
 use super::parts::NodeParts;
@@ -40,7 +42,7 @@ impl Role {
         self.member().map(|member| member.raft())
     }
 
-    /// Whether the first callers would get proper answers.
+    /// Whether the daemon has what it needs to decide requests, so that it can begin to accept callers.
     pub fn can_decide(&self) -> bool {
         match self {
             Self::Member(member, _) => member.can_decide(),
@@ -82,7 +84,8 @@ impl Role {
         }
     }
 
-    /// Why the charges that wait for Redis would be lost if this daemon stopped. `None` if none would.
+    /// The reason why the deferred charges that wait for Redis would be lost if this daemon stopped. `None`
+    /// if none would be.
     pub fn unsaved_usage(&self) -> Option<String> {
         let (core, store) = (self.parts().core(), self.parts().store().health());
         let is_store_down = store.down.is_some() || !store.away.is_empty();
@@ -96,7 +99,7 @@ impl Role {
     }
 
     /// Tells the other daemons that this one stops. Its tasks must have stopped. A replica waits up to
-    /// `within` for a store that is away.
+    /// `within` for an unreachable Redis.
     pub async fn leave(&self, within: Duration) {
         match self {
             Self::Member(member, _) => membership::leave(member.raft()).await,

@@ -1,5 +1,5 @@
-//! Saves a member's steady clock in its data folder, so that a step of the wall clock that is being held back
-//! stays so after a restart.
+//! Saves a daemon's *steady clock* in its data folder. That clock follows the wall clock, but ignores a
+//! sudden step for a while. Saving it keeps a restart from accepting such a step early.
 
 use quorate_clock::{self as clock, SteadyState};
 use quorate_limiter::Core;
@@ -21,8 +21,9 @@ struct SavedClocks {
     clock: SteadyState,
 }
 
-/// Resumes the steady clock that an earlier daemon has saved since this boot, and returns the task that keeps
-/// saving it. That task also passes a set-back of cluster time on to the store's accounts.
+/// Resumes the steady clock that an earlier daemon has saved since the machine booted, and returns the task
+/// that keeps saving it. When an operator sets cluster time back, that task also tells the store's accounts
+/// of spent tokens.
 pub fn restore_and_keep_saving(
     core: Arc<Core>,
     store: AnyStore,

@@ -1,5 +1,6 @@
-//! Keeps the member's cluster time in its data folder, so that the next daemon knows how far that time had
-//! advanced, and can go on without a quorum: see [`cluster_time`](quorate_limiter::cluster_time).
+//! Saves *cluster time*, the clock that all regions share for quota windows, in the data folder. The next
+//! daemon then knows how far that time had advanced, and can go on without a Raft quorum: see
+//! [`cluster_time`](quorate_limiter::cluster_time).
 
 use quorate_clock as clock;
 use quorate_limiter::Core;
@@ -14,8 +15,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The file has [`SavedTime::time_bound`] alone and then the whole [`SavedTime`], each followed by a checksum
-/// of all before it. It is overwritten in place, which also works on a full disk.
+/// The file in the data folder. It holds [`SavedTime::time_bound`], a checksum, the whole [`SavedTime`] and
+/// another checksum. Each checksum covers all bytes before it. The file is overwritten in place, which also
+/// works on a full disk.
 const FILE: &str = "time";
 /// The size of the time bound and its checksum at the start of the file.
 const HEAD_BYTES: usize = 12;
@@ -50,8 +52,9 @@ impl Clocks {
         Self { boot: clock::boot_id(), mono: clock::now(), wall: clock::wall() }
     }
 
-    /// The time that has passed until `later`, if it is known. Across a reboot only the wall clock shows it.
-    /// One wall clock alone must not move a window, so the time of `redis` has to confirm it.
+    /// The time that has passed from these readings until the `later` ones, if it is known. Across a reboot
+    /// only the wall clock shows it. One wall clock alone must not move a quota window, so the clock of
+    /// `redis` has to confirm it.
     fn until(self, later: Self, redis: Option<Micros>) -> Option<Micros> {
         let passed = if self.boot.is_some() && self.boot == later.boot {
             later.mono - self.mono
@@ -64,7 +67,8 @@ impl Clocks {
     }
 }
 
-/// Tells `core` what an earlier daemon has saved, and returns the task that goes on saving.
+/// Gives the limiter's `core` the cluster time that an earlier daemon has saved, and returns the task that
+/// goes on saving it.
 pub fn restore_and_keep_saving(
     core: Arc<Core>,
     store: AnyStore,
@@ -103,7 +107,7 @@ pub fn restore_and_keep_saving(
     }
 }
 
-/// Returns once `core` knows the time, from `saved` or from the cluster.
+/// Returns once `core` knows cluster time, either from `saved` or from the other regions.
 async fn resume(core: &Core, store: &AnyStore, saved: &SavedTime) {
     while core.time().horizon().is_none() {
         let redis = match store {
@@ -138,8 +142,8 @@ fn has_valid_checksum(bytes: &[u8], length: usize) -> bool {
     parts.is_some_and(|(body, rest)| rest.starts_with(&crc32fast::hash(body).to_le_bytes()))
 }
 
-/// Decodes the time bound if its checksum holds. A wrong one would make the region treat all windows up to it
-/// as spent.
+/// Decodes the saved upper bound on cluster time, if its checksum holds. A wrong bound would make the region
+/// treat all windows up to it as spent.
 fn decode_time_bound(bytes: &[u8]) -> Option<Micros> {
     let time = bytes.first_chunk()?;
     has_valid_checksum(bytes, time.len()).then(|| Micros(i64::from_le_bytes(*time)))

@@ -1,7 +1,8 @@
-//! A daemon without a cluster, for the container of envoyproxy/ratelimit.
+//! Runs a *standalone* daemon: one without a cluster, which replaces envoyproxy/ratelimit in its container.
 //!
-//! Any number of them share one Redis, which holds all of their state. Each follows the gateway itself and
-//! treats every limit as `split` among one region, so there is no pool, no log and no data folder.
+//! Any number of standalone daemons share one Redis, which holds all of their state. Each reads its policies
+//! from the gateway's configuration, and treats every limit as `split` among one region. So there is no pool,
+//! no Raft log and no data folder.
 
 mod limits;
 mod time;

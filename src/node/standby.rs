@@ -1,7 +1,9 @@
-//! `role: standby`: leases for a region's replicas while its member is away.
+//! Runs a *standby* (`role: standby`). While a region's *member* (its main daemon) is away, the standby takes
+//! over and gets the leases from which the region's replicas serve callers.
 //!
-//! To the cluster a standby is a witness named `REGION-standby`. It follows the log and serves no callers.
-//! For each takeover it runs a second lease loop, in the region's name and on the region's Redis.
+//! To the cluster a standby is a witness named `REGION-standby`. It follows the Raft log and serves no
+//! callers. For each takeover it runs a second lease loop (the task that takes and renews leases), in the
+//! region's name and on the region's Redis.
 
 use super::error::NodeError;
 use super::parts::{count_keys, redis_config, watch_partition};
@@ -35,7 +37,8 @@ enum StandbyPhase {
     /// The standby cannot take over, for this reason.
     Blocked(String),
     AwaitsOperator(String),
-    /// An operator has promised that the member has stopped. The next check uses that promise or drops it.
+    /// An operator has promised that the member has stopped. The next check of Redis either begins the
+    /// takeover or drops the promise.
     Approved,
     Joining,
     InCharge,
@@ -43,15 +46,15 @@ enum StandbyPhase {
 
 /// A region's standby.
 pub struct Standby {
-    /// The settings of the region, rather than of its witness.
+    /// The settings of the region that the standby stands in for, and not those of its own witness.
     wiring: Wiring,
     redis: RedisConfig,
     phase: Mutex<StandbyPhase>,
     store: watch::Sender<StandbyStore>,
-    /// The core that leases for the region. Set only during a takeover.
+    /// The limiter's shared state with which the standby serves the region. Set only during a takeover.
     core: ArcSwapOption<Core>,
-    /// The clock of the standby's witness, which may be holding back a step of the wall clock when a takeover
-    /// begins.
+    /// The steady clock of this daemon's witness. A takeover reuses it, because it may be holding back a step
+    /// of the wall clock.
     clock: ArcSwap<SteadyClock>,
 }
 
@@ -61,14 +64,14 @@ pub struct Standby {
 struct DueTakeover {
     /// The Raft node id of the silent member.
     node: u64,
-    /// True if the takeover rests on the member's offer of the region to its standby, and so ends when that
-    /// offer does.
+    /// True if the takeover relies on the member's standing offer to let its standby take over. The takeover
+    /// then ends when that offer does.
     on_offer: bool,
 }
 
 impl Standby {
-    /// If `config` is that of a standby, creates the standby and turns `config` into that of the witness
-    /// which it is to the cluster. Otherwise returns `None`.
+    /// If `config` is a standby's, creates the standby, and rewrites `config` for the witness as which it
+    /// takes part in Raft. Otherwise returns `None`.
     pub fn split_off(config: &mut Config) -> Result<Option<(Arc<Self>, OwnerWatch)>, NodeError> {
         let (Role::Standby, StoreConfig::Redis(redis)) = (config.role, &config.store) else {
             return Ok(None);
@@ -78,7 +81,7 @@ impl Standby {
         let why = "it has not read Redis yet";
         let phase = Mutex::new(StandbyPhase::Blocked(why.into()));
         let store = watch::Sender::new(StandbyStore::Watched(Err(why.into())));
-        // `admin_url` in a shared file names the member.
+        // Drop `admin_url`: in a region file that both daemons share, it is the member's.
         let wiring = Wiring::of(&Config { admin_url: None, ..config.clone() });
         let standby = Arc::new(Self {
             wiring,
@@ -146,7 +149,7 @@ impl Standby {
         }
     }
 
-    /// Returns when a takeover is due.
+    /// Watches the member through the region's Redis, and returns when a takeover is due.
     async fn watch(&self, owner: &mut OwnerWatch, raft: &Raft) -> (DueTakeover, OwnerObservation) {
         let mut takeover_monitor = TakeoverMonitor::new(clock::now());
         loop {
@@ -165,8 +168,8 @@ impl Standby {
         }
     }
 
-    /// Decides what to do, given the `owner` of the region's Redis. Fails with the reason if this Redis may
-    /// not be the region's.
+    /// Decides whether to wait or take over, given the daemon that is the `owner` of the session in Redis.
+    /// Fails with the reason if this Redis may not be the region's.
     fn judge(
         &self,
         takeover_monitor: &mut TakeoverMonitor,
@@ -199,7 +202,7 @@ impl Standby {
         }
     }
 
-    /// Records the result of a check of Redis. Returns the takeover, if one begins.
+    /// Moves the standby to its next phase after a check of Redis. Returns the takeover, if one begins.
     fn advance(&self, action: Result<StandbyAction, &String>) -> Option<DueTakeover> {
         let (region, mut phase) = (self.region(), self.phase());
         let next = match action {
@@ -232,6 +235,7 @@ impl Standby {
         None
     }
 
+    /// Leases for the region and serves its replicas, until the takeover ends.
     async fn stand_in(
         &self,
         store: &RedisStore,
@@ -249,7 +253,7 @@ impl Standby {
             self.wiring.lease_loop(raft.clone(), any.clone(), &core).standing_in_for(node, own_id, on_offer);
         let (mut progress, settings) =
             (lease_loop.progress(), self.wiring.host_config(&lease_loop, store.session()));
-        // The accounts of `split` quotas are on the member's disk, so the standby opens no accounts.
+        // Pass no accounts: the record of what `split` quotas have spent is on the member's disk.
         let host = Host::new(store.clone(), Arc::clone(&core), None, StandbyHistory, settings);
         let taken = StandbyStore::TakenOver(any.clone(), host.roster());
         let report = async {

@@ -1,18 +1,21 @@
-//! The one deadline of a stop. A daemon without a disk waits for its store until then.
+//! The deadline of a graceful shutdown. A daemon without a disk waits until then for Redis to take its
+//! deferred charges.
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The time from the signal to the deadline. The supervisors in `deploy` allow at least 30 s, which leaves
-/// a few seconds for the exit.
+/// The time from the stop signal to the deadline. The supervisors in `deploy` allow at least 30 s, which
+/// leaves a few seconds for the exit.
 const AFTER_SIGNAL: Duration = Duration::from_secs(25);
-/// The least time from the end of `drain_wait` to the deadline. systemd and the chart allow at least 20 s.
+/// The least time from the end of `drain_wait` to the deadline. systemd and the Helm chart allow at least 20
+/// s.
 const AFTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
-/// How long a member waits for its deferred charges. It saves the rest to disk, and has leases to return.
+/// How long a stopping member (a region's main daemon) waits for Redis to take its deferred charges. This is
+/// short, since it can save the rest to disk and still has leases to return.
 const MEMBER_WAIT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
-/// When a stopping daemon gives up on what it has not sent to its store.
+/// The time at which a stopping daemon gives up on the charges that it has not sent to its store.
 #[derive(Clone, Copy)]
 pub struct StopDeadline(Instant);
 

@@ -17,7 +17,7 @@ pub struct Tasks {
 impl Tasks {
     /// Runs a task that is safe to abort at any `await`.
     pub fn spawn(&mut self, task: impl Future<Output: Send> + Send + 'static) {
-        // Boxed, so that tokio's code for a task is compiled once for all.
+        // Boxed, so that tokio's code for spawning is compiled once for all tasks.
         self.abortable.spawn(task.map(drop).boxed());
     }
 
@@ -32,7 +32,7 @@ impl Tasks {
     /// Tells the graceful tasks to end, and waits until the other tasks are aborted.
     pub async fn stop(&mut self, within: Duration) {
         self.stopping.send_replace(true);
-        // Only a task that blocks its thread takes time.
+        // Aborting takes time only if a task blocks its thread.
         let _ = timeout(within, self.abortable.shutdown()).await;
     }
 

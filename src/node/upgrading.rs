@@ -1,5 +1,5 @@
-//! Tells, without reading the log, whether a data folder's upgrade from an earlier release is unfinished.
-//! Until it is finished, that release's defaults apply.
+//! Tells whether a data folder's upgrade from an earlier release is unfinished, by a marker file and without
+//! reading the Raft log. Until the upgrade is finished, that release's default settings apply.
 
 use super::member::MemberDaemon;
 use quorate_os::durable;
@@ -8,7 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The file in the data folder that holds the log's feature level.
+/// The marker file in the data folder, which exists once the upgrade is finished. It holds the cluster's
+/// feature level (its protocol version).
 const FILE: &str = "feature-level";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -18,7 +19,7 @@ pub fn is_upgrading(data_dir: &Path) -> bool {
     quorate_raft::is_data_dir(data_dir) && !data_dir.join(FILE).exists()
 }
 
-/// Writes the marker file once the log has the feature level of this release's defaults.
+/// Writes the marker file once the cluster's feature level allows this release's default settings.
 pub async fn mark_folder_when_upgraded(daemon: Arc<MemberDaemon>) {
     let data_dir = &daemon.config().data_dir;
     while is_upgrading(data_dir) {

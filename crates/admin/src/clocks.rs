@@ -1,7 +1,7 @@
-//! Compares the regions' wall clocks with cluster time.
+//! Compares the regions' wall clocks with *cluster time*, the clock that all regions share for quota windows.
 //!
-//! The log has only the regions' [steady clocks](quorate_clock::SteadyClock), which hide a step of the wall
-//! clock. So this uses the status reports that regions send each other.
+//! The Raft log has only the regions' [steady clocks](quorate_clock::SteadyClock), which hide a step of the
+//! wall clock. So the comparison uses the status reports that regions send each other.
 
 use super::overview::STALE_AFTER;
 use crate::Admin;
@@ -33,7 +33,7 @@ pub fn warning(own: Option<ClockState>) -> Option<String> {
     ))
 }
 
-/// The wall clocks of all members.
+/// The wall clock of every region and witness, compared with cluster time.
 pub struct WallClocks {
     /// How far each member's wall clock is ahead of cluster time, by region. `None` if the member has not
     /// answered lately.
@@ -61,8 +61,8 @@ impl WallClocks {
         Self { offsets_ms: names.into_iter().map(offset).collect(), set_backs }
     }
 
-    /// How far cluster time is ahead of the latest time that a majority of wall clocks has reached. `None`
-    /// unless it is far ahead. An unknown clock counts as right.
+    /// How far cluster time is ahead of the latest time that a majority of the wall clocks has reached.
+    /// `None` if that is at most `FAR_OFF`. A clock that is unknown counts as correct.
     pub fn time_ahead(&self) -> Option<Micros> {
         let mut leads: Vec<Micros> =
             self.offsets_ms.values().map(|ms| Micros::ZERO - Micros::millis(ms.unwrap_or(0))).collect();
@@ -75,12 +75,13 @@ impl WallClocks {
         self.offsets_ms.iter().filter(move |(_, ms)| ms.is_some_and(is_behind)).map(|(name, _)| name)
     }
 
-    /// Whether more than half of the clocks are far behind. With exactly half, nobody knows which are right.
+    /// Whether more than half of the wall clocks are far behind cluster time. With exactly half, nobody knows
+    /// which are right.
     pub fn is_majority_behind(&self) -> bool {
         self.behind().count() > self.offsets_ms.len() / 2
     }
 
-    /// What is wrong and what to do, if cluster time is far ahead.
+    /// A message with the problem and its fix, if cluster time is far ahead of the wall clocks.
     pub fn problem(&self) -> Option<String> {
         let (lead, behind) = (span_text(self.time_ahead()?.ceil_millis()), short_list(self.behind())?);
         let fix = match self.is_majority_behind() {

@@ -1,8 +1,9 @@
-//! Keeps a member's counts of denials for 14 days: by customer and minute in the [`DenialHistory`], and by
-//! bucket and hour in [`buckets`]. No decision depends on them, and they are no part of the log.
+//! Keeps a region's counts of denied requests for 14 days, for operators to look up. They are kept by
+//! customer and minute in the [`DenialHistory`], and by bucket and hour in [`buckets`]. No decision depends
+//! on them, and Raft does not replicate them.
 //!
-//! A task moves the limiter's new counts there, and copies the changes to `files`. So a disk that is slow,
-//! full or damaged delays no answer.
+//! A background task moves the limiter's new counts into both, and saves the changes through `files`. So a
+//! disk that is slow, full or damaged delays no answer.
 
 pub mod buckets;
 mod erasure;
@@ -35,18 +36,19 @@ const BUCKETS_FOLDER: &str = "bucket-denials";
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a write that failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The longest wait of a reader for the history's lock, and of a stopping member for its disk.
+/// The longest time that a reader waits for the lock on the denials, and that a stopping daemon waits for
+/// them to be saved.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub struct Denials {
-    /// The denials by customer. The lock is held from the start until they have been read from the disk.
+    /// The denials by customer. At startup the lock is held until they have been read from the disk.
     history: Arc<Mutex<DenialHistory>>,
     buckets: Arc<Mutex<BucketArchive>>,
     peaks: std::sync::Mutex<Peaks>,
 }
 
 impl Denials {
-    /// Begins to read what earlier daemons left in `data_dir`.
+    /// Begins to read, in the background, the denials that earlier daemons saved in `data_dir`.
     pub fn open(data_dir: &Path) -> Self {
         let (history, folder) = (Arc::<Mutex<DenialHistory>>::default(), data_dir.join(FOLDER));
         if let Ok(mut unread) = Arc::clone(&history).try_lock_owned() {
@@ -61,14 +63,16 @@ impl Denials {
     }
 }
 
-/// Updates the buckets' peak demand from the meter's `reading`, which covers the last `span`.
+/// Updates the buckets' peak demand from a `reading` of the limiter's traffic meter, which covers the last
+/// `span`.
 pub fn record_peaks(admin: &Admin, reading: &MeterReading, span: Micros) {
     let (core, active) = (admin.core(), admin.core().active());
     let now = core.time().now().unwrap_or_else(|| core.time().steady_clock().read());
     admin.denials.peaks().add(reading, span, &active, now);
 }
 
-/// Calls `reader` with the denials by bucket until now. `None` if they are locked for too long.
+/// Brings the denials by bucket up to date, and calls `reader` with them. `None` if they are locked for too
+/// long.
 pub async fn read_buckets<T: Send + 'static>(
     admin: &Admin,
     reader: impl FnOnce(&BucketArchive) -> T + Send + 'static,
@@ -77,7 +81,8 @@ pub async fn read_buckets<T: Send + 'static>(
     update_buckets(admin, archive, new_bucket_denials(admin), |archive| reader(archive)).await
 }
 
-/// Calls `reader` with the history of all denials until now. `None` if the history is busy for too long.
+/// Brings the denials by customer up to date, and calls `reader` with them. `None` if they are locked for too
+/// long.
 pub async fn read<T: Send + 'static>(
     admin: &Admin,
     reader: impl FnOnce(&DenialHistory) -> T + Send + 'static,
@@ -115,7 +120,7 @@ pub async fn save_denials(admin: Arc<Admin>, mut stopping: watch::Receiver<bool>
     }
 }
 
-/// Saves the new denials. Returns the first failure.
+/// Saves the new denials by customer. Returns the first failure.
 async fn save(admin: &Admin) -> Option<std::io::Error> {
     let (history, new) = (lock(admin).await, new_counts(admin));
     if new.is_empty() && history.is_saved(minute(admin)) {
@@ -152,8 +157,8 @@ async fn lock_buckets(admin: &Admin) -> OwnedMutexGuard<BucketArchive> {
     Arc::clone(&admin.denials.buckets).lock_owned().await
 }
 
-/// Takes the new denial counts of this daemon and its replicas. A standby has some only while it is in
-/// charge.
+/// Takes the new counts of denials by customer, of this daemon and its replicas. A standby has counts only
+/// while it has taken over its region.
 fn new_counts(admin: &Admin) -> Vec<Tally> {
     admin.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
 }

@@ -1,4 +1,5 @@
-//! Which policies cannot run on a Redis that evicts keys. Both a change of policies and readiness check this.
+//! Says which policies cannot run on a Redis that evicts keys. A policy change and the readiness check both
+//! ask this.
 
 use quorate_quota::policy::{Mode, Policy};
 

@@ -1,4 +1,6 @@
 //! Keeps a region's `fail-open` orders in its data folder, until they have ended and are in the audit trail.
+//! With such an order, an operator lets the region admit requests on its own while it is cut off from the
+//! other regions.
 
 use super::overview::now_ms;
 use crate::Admin;
@@ -22,11 +24,12 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The most audit notes that wait to be committed. The audit trail itself keeps no more than this.
 const PENDING_NOTES_MAX: usize = 256;
 
+/// The `fail-open` orders as they are saved in the data folder.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoredOrders {
     pub orders: Vec<FailOpenOrder>,
-    /// Grows with each change, so that daemons can tell whose orders are newer. It follows the wall clock, so
-    /// it also grows after this file was lost.
+    /// A number that grows with each change of the orders, so that daemons can tell whose orders are newer.
+    /// It follows the wall clock, so it also grows after the orders' file was lost.
     revision: u64,
     /// The notes that are not in the audit trail yet, oldest first.
     #[serde(rename = "untold")]
@@ -41,7 +44,7 @@ impl StoredOrders {
         self.pending_notes.push(note);
     }
 
-    /// The orders in the limiter's form, with their ends on the wall clock.
+    /// The orders in the limiter's form, with their end times on the wall clock.
     fn for_limiter(&self) -> FailOpens {
         let opening = |order: &FailOpenOrder| FailOpen {
             policy: order.policy.as_deref().map(Arc::from),
@@ -72,7 +75,7 @@ pub struct FailOpenOrders {
 }
 
 impl FailOpenOrders {
-    /// Reads what an earlier daemon has saved.
+    /// Reads the `fail-open` orders that an earlier daemon has saved in `data_dir`.
     pub fn open(data_dir: &Path) -> Self {
         let read = std::fs::read(data_dir.join(FILE)).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         let stored_orders = read.unwrap_or_else(|error| {
@@ -116,7 +119,8 @@ impl FailOpenOrders {
 pub fn adopt_newer_orders(admin: &Admin) -> bool {
     let mut stored_orders = admin.orders.stored_orders();
     let Some(core) = admin.serving_core() else {
-        // A standby has handed the region back, and its orders with it.
+        // This daemon serves no region. A standby that has handed its region back has handed the orders back
+        // too.
         stored_orders.revision = 0;
         return !std::mem::take(&mut stored_orders.orders).is_empty();
     };
@@ -136,7 +140,8 @@ pub fn pass_to_limiter(admin: &Admin) {
     }
 }
 
-/// Keeps the orders in force, and adds them to the audit trail once there is a quorum.
+/// The task that keeps passing the `fail-open` orders to the limiter, and adds them to the audit trail once
+/// Raft has a quorum.
 pub async fn enforce_fail_open(admin: Arc<Admin>) {
     loop {
         if adopt_newer_orders(&admin)

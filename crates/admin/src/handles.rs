@@ -1,4 +1,6 @@
-//! Everything that this crate gets from the daemon.
+//! Everything that this crate gets from the daemon that runs it. A *member* is a region's main daemon, and a
+//! *standby* takes over while the member is away. A *core* is the limiter's state that a daemon's threads
+//! share.
 
 use arc_swap::ArcSwap;
 use quorate_config::Config;
@@ -13,13 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The parts of a running member. On a standby they belong to the witness that it is to the cluster.
+/// The parts of a running member. A standby votes in Raft as a witness, and passes that witness's parts.
 pub struct Handles {
     pub config: Config,
     pub raft: Raft,
     pub core: Arc<Core>,
     pub store: AnyStore,
-    /// How far the lease loop has got.
+    /// The progress of the loop that takes and renews the region's leases.
     pub progress: watch::Receiver<LoopProgress>,
     /// The replicas that report to this member.
     pub replicas: Arc<Roster>,
@@ -32,34 +34,36 @@ pub struct Handles {
     pub daemon: Arc<dyn Daemon>,
 }
 
-/// The daemon above this crate, which alone can judge its own health.
+/// The daemon that runs this crate. Only it can judge its own health.
 pub trait Daemon: Send + Sync {
     /// The daemon's health now. This locks the pool, so the caller must not hold that lock.
     fn health(&self) -> DaemonHealth;
 }
 
-/// What a daemon says of itself in its region's report.
+/// A daemon's own health, as it appears in its region's status report.
 pub struct DaemonHealth {
     pub uptime_ms: u64,
     /// The reasons why the daemon is not ready; empty if it is ready.
     pub not_ready: Vec<String>,
-    /// What the daemon lacks, whether or not it is ready.
+    /// The faults that impair the daemon, whether or not it is ready.
     pub degraded: Vec<Degradation>,
     /// Problems that do no harm yet, such as a certificate that expires soon.
     pub warnings: Vec<String>,
 }
 
-/// A standby, which leases for a region while that region's member is away.
+/// The admin API's access to a standby: a daemon that takes a region's leases while that region's member is
+/// away.
 pub trait StandbyControl: Send + Sync {
     /// The region that the standby stands in for.
     fn region(&self) -> &RegionName;
 
-    /// The core that leases for the region. `None` unless the standby has taken over.
+    /// The limiter's shared state with which the standby serves the region. `None` unless it has taken over.
     fn core_in_charge(&self) -> Option<Arc<Core>>;
 
     fn store(&self) -> StandbyStore;
 
-    /// Takes an operator's promise that the member has stopped. Returns whether the takeover is complete.
+    /// Accepts an operator's promise that the region's member has stopped, so that the standby may take over.
+    /// Returns whether the takeover is complete.
     ///
     /// # Errors
     /// Why the standby cannot take over now.
@@ -69,8 +73,8 @@ pub trait StandbyControl: Send + Sync {
 /// A standby's connection to its region's Redis.
 #[derive(Clone)]
 pub enum StandbyStore {
-    /// The standby only watches: how long its last check of Redis took, or why that failed.
+    /// The standby has not taken over. Holds how long its last check of Redis took, or why that failed.
     Watched(Result<Duration, String>),
-    /// The standby is in charge: the region's store, and the replicas that report to the standby.
+    /// The standby has taken over. Holds the region's store, and the replicas that report to the standby.
     TakenOver(AnyStore, Arc<Roster>),
 }

@@ -1,7 +1,7 @@
-//! Per-bucket metrics for the hottest buckets, as a bounded and stable set of series.
+//! Exports per-bucket metrics for the hottest (busiest) buckets, as a bounded and stable set of time series.
 //!
-//! The meter ([`quorate_limiter::meter`]) finds the candidates. This file chooses which to export and sums
-//! their tokens.
+//! The limiter's traffic meter ([`quorate_limiter::meter`]) finds the candidates. This file chooses which to
+//! export, and sums their tokens.
 
 mod bound;
 
@@ -21,7 +21,7 @@ use std::sync::{Mutex, PoisonError};
 
 /// The most buckets that are exported.
 const SHOWN_MAX: usize = 20;
-/// The most candidates that are tracked.
+/// The most buckets that are tracked as candidates for export.
 const TRACKED_MAX: usize = 256;
 /// The longest delay between the store's admission of a request and the meter's count of it.
 const COUNTING_DELAY_MAX: Micros = Micros::seconds(2);
@@ -41,7 +41,8 @@ struct Ranking {
 
 #[derive(Debug, Default)]
 struct TrackedBucket {
-    /// Requested micro-tokens, decaying with each reading.
+    /// The bucket's requested micro-tokens, which rank it. They decay by an eighth with each reading of the
+    /// meter.
     weight: u64,
     shown: bool,
     admitted: Tokens,
@@ -61,8 +62,8 @@ pub fn update_hot_metrics(admin: &Admin, reading: &MeterReading) {
     admin.hot.update(reading, &active, reset, clock::now(), admin.core().metrics());
 }
 
-/// The number of the last reset, correction or give-back. `None` while one of those or a policy change is
-/// under way.
+/// The number of the last bucket reset, correction or give-back of withheld tokens. `None` while one of these
+/// or a policy change is under way.
 fn last_reset(pool: &Pool) -> Option<u64> {
     let is_resetting = pool
         .resets()
@@ -129,8 +130,8 @@ impl Ranking {
         ranked.refunded += bucket.refunded;
     }
 
-    /// Chooses the exported buckets. A bucket stays until another has twice its weight or its own weight
-    /// decays to zero, because a flapping series is useless.
+    /// Chooses the exported buckets. A bucket stays exported until another has twice its weight, or its own
+    /// weight decays to zero. A time series that comes and goes would be useless.
     fn choose(&mut self) {
         self.known.retain(|_, ranked| ranked.weight > 0);
         let rank = |r: &TrackedBucket| if r.shown { r.weight.saturating_mul(2) } else { r.weight };
@@ -159,8 +160,8 @@ impl Ranking {
             }
             refunds.push((label.clone(), ranked.refunded.0 as f64 / 1e6));
             let bound = ranked.bound.update(policy, &active.customers.customer_map, *bucket, now);
-            // A credit's bound includes that of the quotas which name it in `then`, since tokens that they
-            // repay can be spent again.
+            // Add to a credit's bound those of the quotas that name it in `then`. Such a quota may repay
+            // tokens that the credit paid in its place, and these can be spent again.
             let quotas =
                 active.policies().filter(|quota| quota.policy.then.as_ref() == Some(&policy.policy.name));
             let repaid = quotas

@@ -1,4 +1,5 @@
-//! What a member does for its operators: it carries out the admin API's requests, and reports its status.
+//! What a member (a region's main daemon) does for its operators: it carries out the admin API's requests,
+//! and reports its status.
 //!
 //! `quorate_server::admin` has the HTTP side, and calls the traits that [`Admin`] implements. The daemon
 //! opens an `Admin` from its [`Handles`], and spawns [`refresh_status`], [`save_denials`] and
@@ -48,7 +49,8 @@ use quorate_store::AnyStore;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A member's handles, and the state that it keeps only for operators.
+/// Serves a daemon's admin API. It holds the daemon's [`Handles`], and the state that exists only for
+/// operators.
 pub struct Admin {
     handles: Handles,
     overview: Overview,
@@ -58,8 +60,8 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Continues the events, denials and `fail-open` orders that an earlier daemon left in the data folder.
-    /// Call this on a Tokio runtime.
+    /// Loads the events, denials and `fail-open` orders that an earlier daemon left in the data folder. Call
+    /// this on a Tokio runtime.
     #[must_use]
     pub fn open(handles: Handles) -> Self {
         let data_dir = &handles.config.data_dir;
@@ -84,7 +86,8 @@ impl Admin {
         self.orders.stored_orders().orders.clone()
     }
 
-    /// The names of the policies for which `on_store_failure` decided in this region's last report.
+    /// The names of the policies that fell back to `on_store_failure`, according to this region's last
+    /// report.
     #[must_use]
     pub fn policies_falling_back(&self) -> BTreeSet<String> {
         let overview = self.overview.data();
@@ -112,8 +115,8 @@ impl Admin {
         self.handles.standby.as_deref()
     }
 
-    /// The core that decides for the region's callers or replicas. A witness has none, and a standby has one
-    /// only while it is in charge.
+    /// The limiter's shared state that serves the region's callers or replicas. `None` on a witness, and on a
+    /// standby that has not taken over.
     fn serving_core(&self) -> Option<Arc<Core>> {
         match self.standby() {
             Some(standby) => standby.core_in_charge(),

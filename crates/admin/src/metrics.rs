@@ -1,4 +1,5 @@
-//! The metrics that come from the same views as the admin API's answers. The daemon says when to update them.
+//! Updates the metrics that are derived from the same data as the admin API's answers. The daemon decides
+//! when.
 
 use crate::Admin;
 use crate::api::history::PoliciesInForce;

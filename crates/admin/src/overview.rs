@@ -1,6 +1,7 @@
-//! The cache behind the status endpoints: each region's latest report, recent events and traffic history.
+//! The cache behind the status endpoints: each region's latest status report, the recent events, and the
+//! recent traffic.
 //!
-//! It only informs operators. No decision or lease depends on it.
+//! The cache only informs operators. No decision or lease depends on it.
 
 mod decisions;
 pub mod demand;
@@ -27,7 +28,7 @@ pub const STALE_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub struct Overview {
     data: Mutex<OverviewData>,
-    /// The feed for open consoles.
+    /// The stream of status updates and events to open web consoles.
     pub feed: Arc<Feed>,
 }
 
@@ -45,7 +46,7 @@ pub struct OverviewData {
 }
 
 impl Overview {
-    /// Continues the events that an earlier daemon left in `data_dir`.
+    /// Starts with the events that an earlier daemon saved in `data_dir`.
     pub fn open(data_dir: &Path) -> Self {
         let overview = Self::default();
         overview.data().journal = event_file::load(data_dir);

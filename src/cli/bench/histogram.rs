@@ -44,7 +44,7 @@ impl Histogram {
         self.max
     }
 
-    /// Zero if the histogram is empty.
+    /// The mean latency, or zero if the histogram is empty.
     pub fn mean(&self) -> Duration {
         let mean_ns = self.sum.as_nanos().checked_div(self.total().into()).unwrap_or(0);
         Duration::from_nanos(u64::try_from(mean_ns).unwrap_or(u64::MAX))

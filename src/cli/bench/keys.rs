@@ -1,11 +1,11 @@
-//! Draws the key of each request.
+//! Draws the key of each request that `quorate bench` sends, from a uniform, Zipf or sequential distribution.
 
 use anyhow::{Context as _, ensure};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 pub const KEYS_MAX: u64 = 1_000_000_000;
-/// The default exponent, about the skew of web page popularity.
+/// The default exponent of the Zipf distribution. It is about the skew of web page popularity.
 const ZIPF_EXPONENT: f64 = 0.99;
 const EXPONENT_MAX: f64 = 10.0;
 
@@ -40,7 +40,7 @@ impl std::str::FromStr for Distribution {
     }
 }
 
-/// A reproducible sequence of keys for one lane.
+/// A reproducible sequence of keys for one lane (a task that sends one request at a time).
 #[derive(Clone, Debug)]
 pub struct Keys {
     count: u64,
@@ -52,7 +52,7 @@ pub struct Keys {
 enum Kind {
     Uniform,
     Zipf(Zipf),
-    /// All lanes share one counter.
+    /// Draws the keys in order, from one counter that all sending tasks share.
     Sequential(Arc<AtomicU64>),
 }
 
@@ -78,7 +78,7 @@ impl Keys {
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014).
+/// The random number generator SplitMix64 (Steele, Lea, Flood 2014).
 #[derive(Clone, Debug)]
 struct SplitMix(u64);
 
@@ -101,8 +101,9 @@ impl SplitMix {
     }
 }
 
-/// Zipf's law by rejection-inversion (Hörmann and Derflinger, *Rejection-inversion to generate variates from
-/// monotone discrete distributions*, 1996): no table, however many keys there are.
+/// Samples the Zipf distribution by rejection-inversion, which needs no table however many keys there are
+/// (Hörmann and Derflinger, *Rejection-inversion to generate variates from monotone discrete distributions*,
+/// 1996).
 #[derive(Clone, Debug)]
 struct Zipf {
     count: f64,
@@ -121,7 +122,7 @@ impl Zipf {
         zipf
     }
 
-    /// A rank in `1..=count`.
+    /// Draws a key's popularity rank, in `1..=count`.
     fn sample(&self, random: &mut SplitMix) -> u64 {
         loop {
             let u = self.last + random.unit() * (self.first - self.last);
@@ -137,7 +138,8 @@ impl Zipf {
         (-self.exponent * x.ln()).exp()
     }
 
-    /// The integral of the weight: (x^(1-s) - 1) / (1-s), or its limit, the logarithm.
+    /// The integral of the Zipf weight for the exponent s: (x^(1-s) - 1) / (1-s). As s nears 1, this becomes
+    /// ln(x).
     fn area(&self, x: f64) -> f64 {
         let (log, one_less) = (x.ln(), 1.0 - self.exponent);
         if (one_less * log).abs() < 1e-8 { log } else { (one_less * log).exp_m1() / one_less }

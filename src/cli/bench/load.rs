@@ -1,5 +1,6 @@
-//! Generates the load. A lane sends one request at a time, and in an open loop a pacer releases requests on
-//! schedule.
+//! Generates the load of `quorate bench`. A *lane* is a task that sends one request at a time. In a *closed
+//! loop* each lane sends as fast as it gets responses. In an *open loop* a thread, the *pacer*, releases
+//! requests at a fixed rate.
 
 use super::histogram::Histogram;
 use super::keys::Keys;
@@ -11,7 +12,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The most distinct reasons or errors. Further ones are counted as [`OTHERS`].
+/// The most distinct denial reasons or errors that are counted by name. Further ones are counted as
+/// [`OTHERS`].
 const NAMES_MAX: usize = 32;
 const OTHERS: &str = "other";
 /// A lane's pause after it fails to connect.
@@ -103,7 +105,7 @@ struct TargetQueue {
 }
 
 impl Schedule {
-    /// A plan that starts immediately.
+    /// A schedule that starts immediately.
     #[must_use]
     pub fn new(rate: Option<u32>, warm_up: Duration, duration: Duration, targets: usize) -> Self {
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! The results of a run, as text and as JSON.
+//! The results of a run of `quorate bench`, as text and as JSON.
 
 use super::histogram::Histogram;
 use super::load::Results;
@@ -18,7 +18,8 @@ pub struct Report {
     pub measured: Duration,
     /// True if Ctrl-C ended the run early.
     pub interrupted: bool,
-    /// In an open loop, the requests that were due but found no free lane.
+    /// With `--rate`, the requests that were due but never sent, because all connections and streams were
+    /// busy.
     pub not_sent: u64,
     /// Each target's URL and results.
     pub targets: Vec<(String, Results)>,
@@ -27,7 +28,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// The sum over all targets.
+    /// The results of all targets added up.
     #[must_use]
     pub fn total(&self) -> Results {
         self.targets.iter().fold(Results::default(), |mut sum, (_, results)| {

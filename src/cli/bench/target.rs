@@ -24,7 +24,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tonic::Code as GrpcCode;
 
-/// The largest response, in bytes.
+/// The largest response that is accepted, in bytes.
 const ANSWER_BYTES_MAX: usize = 256 * 1024;
 /// The HTTP/2 flow control window, in bytes: more than 1,024 concurrent responses need.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
@@ -114,7 +114,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// The name in the report.
+    /// The failure's name in the report.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {

@@ -1,4 +1,4 @@
-//! A customer's balances and denials, for a terminal.
+//! Formats a customer's balances and denied requests as tables for a terminal.
 
 use crate::cli::table::{escaped, table};
 use quorate_server::state::{Balance, CustomerActivity, DenialCount, amount_text};
@@ -67,7 +67,8 @@ fn denial(of: DenialCount) -> [String; 7] {
     [minute, policy, of.reason, of.region, of.count.to_string(), cost, left]
 }
 
-/// A line with the number of denied requests, if the rows do not add up to it.
+/// A line with the number of denied requests, if the table's counts add up to more because several limits
+/// denied the same request. Otherwise empty.
 fn total(denials: &[DenialCount]) -> String {
     match DenialCount::requests(denials) {
         _ if denials.iter().all(|row| row.repeats == 0) => String::new(),

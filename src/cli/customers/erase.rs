@@ -1,4 +1,5 @@
-//! `quorate customers erase`.
+//! `quorate customers erase`: deletes a customer's name and data from the cluster, after showing what would
+//! be lost.
 
 use crate::cli::client::{self, AdminClient};
 use crate::cli::table::escaped;

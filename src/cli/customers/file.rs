@@ -1,6 +1,7 @@
 //! Reads customers from CSV, as spreadsheets save it, or from JSON Lines.
 //!
-//! This only turns rows into the admin API's JSON. The daemon checks them against its policies.
+//! This module only turns the file's rows into the admin API's JSON. The daemon checks them against its
+//! policies.
 
 mod cells;
 mod columns;
@@ -18,23 +19,25 @@ use quorate_config::{NotText, decode_text};
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 
-/// The most faults that are collected.
+/// The most errors that are collected from one file.
 const FAULTS_MAX: usize = 100;
 /// A sentinel record that is appended to the text. If it ends up inside a cell, that cell's quote was not
 /// closed.
 const END_SENTINEL: &str = "\0";
-/// The most cells of a row: twice as many as a spreadsheet has. Each takes memory, even if it is empty.
+/// The most cells in one CSV row: twice as many as a spreadsheet has columns. Each cell takes memory, even if
+/// it is empty.
 const CELLS_MAX: usize = 32_768;
-/// The longest line of JSON. Its values take up to thirty times as much memory.
+/// The longest line of JSON. Once parsed, a line takes up to thirty times as much memory.
 const JSON_LINE_BYTES_MAX: usize = 4 << 20;
 
-/// One customer.
+/// One customer from the file: its line number, and its fields as the admin API's JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub line: u64,
     pub json: Box<str>,
 }
 
+/// An error in one line of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub line: u64,
@@ -44,7 +47,7 @@ pub(super) struct Fault {
 
 type Fields = Map<String, Value>;
 
-/// The file's text, by its byte order mark or else in this `encoding`.
+/// Decodes the file's text. Its byte order mark decides the encoding, and without one `encoding` does.
 pub(super) fn decode(bytes: &[u8], encoding: &'static Encoding) -> Result<String, Fault> {
     decode_text(bytes, encoding).map_err(|NotText { line, .. }| {
         let name = encoding.name();
@@ -122,7 +125,8 @@ fn read_csv(
         .delimiter(delimiter)
         .trim(csv::Trim::All)
         .from_reader(&text[..]);
-    // The reader counts a record's line from the end of the one before, so without the empty lines between.
+    // The CSV reader reports the line on which the previous record ended, so add the empty lines between
+    // them.
     let line = |record: &csv::StringRecord| {
         record.position().map_or(1, |at| {
             let rest = usize::try_from(at.byte()).ok().and_then(|byte| text.get(byte..)).unwrap_or_default();
@@ -146,7 +150,8 @@ fn read_csv(
     faults.into_iter().for_each(|text| add(line(&head), Err(text)));
     let Some(columns) = columns else { return };
     while let Some(record) = records.next().filter(|record| !is_end(record)) {
-        // Spreadsheets may leave out a row's last empty cells, but they end each line.
+        // Spreadsheets may leave out a row's last empty cells, but they end each line. So a short last row
+        // without a line ending means a truncated file.
         let is_short = columns.iter().skip(record.len()).any(|column| *column != Column::Unnamed);
         let fields = match records.peek() {
             None => Err("a quote is not closed; close it, or save the file again".into()),
@@ -198,8 +203,8 @@ fn without_spaces_before_quotes(text: &str, delimiter: u8) -> Result<Vec<u8>, Fa
     Ok(out)
 }
 
-/// If a JSON row has all fields, as `customers list --json` prints it, makes it remove the customer's own
-/// limits that it does not name.
+/// A JSON row that has all fields, as `customers list --json` prints it, describes the whole customer. This
+/// makes such a row remove the customer's own limits under the `policies` that it does not name.
 fn as_whole_customer(mut row: Fields, policies: &[&str]) -> Fields {
     if ["plan", "anchor", "suspended"].iter().all(|field| row.contains_key(*field))
         && let Some(Value::Object(limits)) = row.get_mut("limits")

@@ -21,11 +21,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The most JSON in one batch, so that the batch fits an entry of the log.
+/// The most bytes of JSON in one batch of customers, so that the batch fits into one Raft log entry.
 const BATCH_BYTES_MAX: usize = 512 * 1_024;
 /// The most batches in flight at once. Overlapping them hides a round trip.
 const IN_FLIGHT: usize = 2;
-/// The most faults that are printed.
+/// The most errors of a file that are printed.
 pub(super) const FAULTS_MAX: usize = 20;
 
 pub(super) async fn run(
@@ -133,7 +133,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<Vec<u8>> {
     };
     let opened = opened.map_err(unreadable)?;
     let too_large = || format!("{}: has {FILE_BYTES_MAX} bytes or more; split it", path.display());
-    // A pipe has no length.
+    // Check the length first. A pipe reports none, so the read below is limited too.
     ensure!(opened.metadata().map_err(unreadable)?.len() < FILE_BYTES_MAX, too_large());
     let mut bytes = Vec::new();
     let mut limited = opened.take(FILE_BYTES_MAX);

@@ -1,4 +1,5 @@
-//! Reads a file of customers as an import would, against a policy file in place of a cluster.
+//! Reads a file of customers as an import would, but checks it against a policy file instead of a running
+//! cluster.
 
 use super::file::{self, Fault};
 use super::import::{self, FAULTS_MAX};
@@ -12,7 +13,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The terms of each customer, by its name.
+/// Reads each customer's terms (its plan, own limits, anchor and suspension), by its name.
 ///
 /// # Errors
 /// The file is unreadable, or a cluster with these `policies` would refuse some of its rows.
@@ -29,7 +30,8 @@ pub fn read(path: &Path, policies: &[Policy]) -> anyhow::Result<BTreeMap<String,
     let mut customers = BTreeMap::new();
     for row in rows {
         let mut fields: Value = serde_json::from_str(&row.json)?;
-        // Without a cluster there is no time, so a row's dated change counts as already in force.
+        // Without a cluster there is no current time, so a change that a row schedules counts as already in
+        // force.
         fields.as_object_mut().into_iter().for_each(|all| all.retain(|key, _| key != "at" && key != "until"));
         let name = fields["name"].as_str().unwrap_or_default();
         match patched((name, None), CustomerTerms::default(), &fields, &catalogue) {

@@ -1,4 +1,5 @@
-//! `quorate customers import --prune`: removes the customers that a file lacks.
+//! `quorate customers import --prune`: removes the registered customers that the imported file lacks. The
+//! *money at stake* is the credit, quota and unbilled usage that their removal affects.
 
 use super::file::Row;
 use crate::cli::client::{self, AdminClient};
@@ -11,7 +12,8 @@ use serde::Deserialize;
 use serde_json::json;
 use std::collections::HashSet;
 
-/// The most names and sums that a question or a refusal prints. A dry run prints all.
+/// The most customer names, and the most lines about money, that a confirmation or a refusal prints. A dry
+/// run prints all.
 const LINES_MAX: usize = 20;
 
 /// The flags of `import` that remove customers.
@@ -36,7 +38,7 @@ pub struct Args {
 /// The registered customers that a file lacks.
 #[derive(Default)]
 pub(super) struct Pruning {
-    /// Their names, sorted and in the form in which they are stored.
+    /// The names of the customers to remove, sorted and in the form in which the cluster stores them.
     names: Vec<String>,
     /// What the removal would do, according to a dry run.
     pub expected: CustomersRemoved,
@@ -49,8 +51,8 @@ struct Named {
 }
 
 impl Pruning {
-    /// Finds the registered customers that the `rows` lack. `redacted` has the hashes under which redacted
-    /// names of the rows are stored.
+    /// Finds the registered customers that the file's `rows` lack. Where the cluster stores a row's name only
+    /// as a hash, `redacted` has that hash.
     pub(super) async fn find(
         admin: &AdminClient,
         rows: &[Row],
@@ -96,7 +98,8 @@ impl Pruning {
         })
     }
 
-    /// The most tokens that may be at stake, by the flags or by a terminal's answer. `None` is a refusal.
+    /// The most tokens that the operator accepts to have at stake, by the flags or by answering at a
+    /// terminal. `None` if the removal is refused.
     pub(super) fn accepted(&self, args: &Args) -> anyhow::Result<Option<u64>> {
         let Some(reason_to_refuse) = self.reason_to_refuse(args) else {
             return Ok(Some(args.max_at_stake.unwrap_or(if args.yes { u64::MAX } else { 0 })));
@@ -120,8 +123,8 @@ impl Pruning {
         removed.context("the file is imported, but not all others are removed; this is safe to repeat")
     }
 
-    /// Removes the customers in batches. `most` limits the tokens at stake in all batches together: each
-    /// batch is sent with what the earlier ones have left of it.
+    /// Removes the customers in batches. `most` limits the tokens at stake in all batches together, so each
+    /// batch may use only what the earlier ones have left.
     async fn send(
         &self,
         admin: &AdminClient,

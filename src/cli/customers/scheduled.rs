@@ -1,4 +1,4 @@
-//! `quorate customers cancel`, and scheduled changes for a terminal.
+//! `quorate customers cancel`, and the formatting of a customer's scheduled changes for a terminal.
 
 use crate::cli::EXIT_NO;
 use crate::cli::client::AdminClient;
@@ -59,7 +59,7 @@ pub(super) fn describe(scheduled: &[ScheduledState]) -> String {
     scheduled.into_iter().map(line).collect()
 }
 
-/// Warns that a change has `cancelled` this many scheduled changes.
+/// Warns that a change of customers has `cancelled` this many of their scheduled changes.
 pub(super) fn warn_of_cancelled(cancelled: u64, dry_run: bool) {
     let (does, plural) =
         (if dry_run { "would cancel" } else { "has cancelled" }, if cancelled > 1 { "s" } else { "" });

@@ -1,4 +1,4 @@
-//! `quorate customers statement`: prepaid credit by month.
+//! `quorate customers statement`: prints monthly statements of prepaid credit.
 
 use crate::cli::client::AdminClient;
 use crate::cli::table::table;

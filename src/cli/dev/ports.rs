@@ -1,4 +1,4 @@
-//! Free ports for `--base-port 0`.
+//! Finds free ports for `quorate dev --base-port 0`.
 
 use super::NETWORK_PORT;
 use std::net::{Ipv4Addr, TcpListener};
@@ -8,8 +8,8 @@ const RANGE: std::ops::Range<u16> = 10_000..15_000;
 /// The ports in one block: enough for the most regions and a witness.
 const BLOCK: u16 = 100;
 
-/// Finds a block of free ports, and returns its first one and the listener of the network's port. That
-/// listener keeps other runs out of the block.
+/// Finds a block of free ports. Returns its first port, and the bound listener of the endpoint that simulates
+/// partitions. That listener keeps other runs out of the block.
 pub fn pick(host: Ipv4Addr) -> anyhow::Result<(u16, TcpListener)> {
     let bind = |port: u16| TcpListener::bind((host, port)).ok();
     let found = RANGE.step_by(BLOCK.into()).find_map(|base| {

@@ -1,4 +1,5 @@
-//! `quorate policies apply` and `quorate policies rollback`.
+//! `quorate policies apply` and `quorate policies rollback`. Both may need the operator to accept *money at
+//! stake*: credit or quota of customers that the change voids, gives away or charges twice.
 
 use crate::cli::client;
 use crate::cli::out::{EXIT_ERROR, EXIT_NO};
@@ -74,7 +75,7 @@ pub async fn run(
             errln!("quorate: nothing was changed");
             return Ok(ExitCode::from(EXIT_NO));
         }
-        // The approval covers only the change from the version that was compared.
+        // The operator's approval covers only the change from the version that the dry run compared with.
         args.if_version = Some(plan.version.saturating_sub(1));
         let any = (asks || args.yes).then(|| "any".to_owned());
         accepted = args.max_at_stake.map(|most| most.to_string()).or(any).filter(|_| !plan.money.is_empty());
@@ -130,8 +131,8 @@ fn warn(change: &AppliedPolicies) {
     not_yet_printed.for_each(|warning| errln!("warning: {warning}"));
 }
 
-/// Sends the change, with the money at stake that is `accepted`. If the daemon refuses it, prints why and
-/// returns the exit code.
+/// Sends the policy change. `accepted` is the most money at stake that the operator has accepted. If the
+/// daemon refuses, prints why and returns the exit code.
 async fn send(
     admin: &client::AdminArgs,
     target: &PolicySource<'_>,
@@ -173,7 +174,7 @@ async fn send(
     Ok(Err(ExitCode::from(if status.is_client_error() { EXIT_NO } else { EXIT_ERROR })))
 }
 
-/// The first few names, or `None` if there are none.
+/// Joins the first few policy names, and says how many more there are. `None` if there are none.
 pub fn names(all: &[String]) -> Option<String> {
     let first = all.chunks(NAMES_MAX).next()?.join(", ");
     Some(if all.len() > NAMES_MAX { format!("{first} and {} more", all.len() - NAMES_MAX) } else { first })

@@ -1,4 +1,5 @@
-//! `quorate policies history`, and earlier versions for `quorate policies show`.
+//! `quorate policies history`: lists the past changes of the policies. Also fetches earlier versions for
+//! `quorate policies show`.
 
 use super::change::names;
 use crate::cli::client;

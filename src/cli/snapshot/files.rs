@@ -10,7 +10,8 @@ use std::path::Path;
 
 /// The suffix of a file's name while the file is being written.
 pub const TEMPORARY: &str = ".tmp";
-/// The most input that is read. It is far above the largest pool, so it only stops endless input.
+/// The most GiB that are read from standard input. This is far above the largest snapshot, so it only stops
+/// endless input.
 const STDIN_GIB_MAX: u64 = 4;
 
 /// Where a snapshot goes.
@@ -83,14 +84,16 @@ fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
     let mut name = file.file_name().unwrap_or_default().to_owned();
     name.push(TEMPORARY);
     let temporary = file.with_file_name(name);
-    // A leftover file would keep its permissions, and a link would be followed.
+    // Remove any leftover temporary file: it would keep its permissions, and a symbolic link would be
+    // followed.
     let _ = fs::remove_file(&temporary);
     let mut out = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     let written = out.write_all(content).and_then(|()| out.sync_all());
     written.and_then(|()| fs::rename(&temporary, file)).inspect_err(|_| {
         let _ = fs::remove_file(&temporary);
     })?;
-    // The new name must be on the disk before older snapshots go. Some network file systems sync no folder.
+    // Sync the folder, so that the new name is on the disk before older snapshots are removed. Ignore a
+    // failure: some network file systems cannot sync a folder.
     let _ = File::open(file.with_file_name(".")).and_then(|folder| folder.sync_all());
     Ok(())
 }

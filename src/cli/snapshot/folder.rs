@@ -19,12 +19,13 @@ pub fn name(header: &SavedHeader) -> String {
     format!("{}.{}{EXTENSION}", owner(header), time.unwrap_or_default().strftime(TIME_FORMAT))
 }
 
-/// `CLUSTER.REGION`. The header may come from any file, so it must not be able to name another folder.
+/// The `CLUSTER.REGION` part of a snapshot's file name. It is percent-encoded, because the header may come
+/// from any file and must not be able to name another folder.
 fn owner(header: &SavedHeader) -> String {
     [&header.cluster, &header.region].map(|name| client::segment(name)).join(".")
 }
 
-/// The owner and the time in a snapshot's name.
+/// Splits a snapshot's file name into its `CLUSTER.REGION` and its time.
 fn parse(name: &str) -> Option<(&str, &str)> {
     let (owner, time) = name.strip_suffix(EXTENSION)?.rsplit_once('.')?;
     jiff::civil::DateTime::strptime(TIME_FORMAT, time).is_ok().then_some((owner, time))
@@ -49,14 +50,16 @@ pub fn no_snapshot(folder: &Path) -> String {
     format!("{}: has no snapshot that was saved into a folder; name the file", folder.display())
 }
 
-/// Two snapshots of one region, between which it has lost its data and founded an empty cluster.
+/// Two successive snapshots of one region, between which the region lost its data and founded a new, empty
+/// cluster.
 pub struct Refounding {
     pub last_before: PathBuf,
     pub first_after: PathBuf,
 }
 
-/// Finds the first two successive snapshots of `owner` between which the log got shorter, unless the cluster
-/// has since been restored. Reads all of that region's snapshots, and skips damaged ones.
+/// Finds the first two successive snapshots of `owner` (a `CLUSTER.REGION`) between which the Raft log got
+/// shorter, unless the cluster has since been restored. Reads all of that region's snapshots, and skips
+/// damaged ones.
 fn refounding_of(folder: &Path, owner: &str) -> anyhow::Result<Option<Refounding>> {
     let is_own = |file: &PathBuf| owner_of(file) == Some(owner);
     let mut saved = Vec::new();
@@ -74,7 +77,8 @@ fn refounding_of(folder: &Path, owner: &str) -> anyhow::Result<Option<Refounding
     }))
 }
 
-/// Whether `file` is a snapshot from before a [`Refounding`], and the `new` snapshot from after it.
+/// Whether the region lost its data and founded a new cluster (a [`Refounding`]) between the snapshot in
+/// `file` and the `new` one.
 pub fn predates_refounding(file: &Path, new: &SavedHeader) -> bool {
     let content = file.is_file().then(|| fs::read(file).ok()).flatten();
     let before = content.and_then(|content| SavedPool::verify(&content).ok());
@@ -87,7 +91,7 @@ fn owner_of(file: &Path) -> Option<&str> {
     Some(parse(file.file_name()?.to_str()?)?.0)
 }
 
-/// The newest snapshot, or why the operator must name one.
+/// The folder's newest snapshot, or the reason why the operator must name a file instead.
 pub fn newest(folder: &Path) -> anyhow::Result<Result<PathBuf, String>> {
     let Some(newest) = list(folder)?.pop() else { return Ok(Err(no_snapshot(folder))) };
     Ok(match refounding_of(folder, owner_of(&newest).unwrap_or_default())? {
@@ -101,12 +105,12 @@ pub fn newest(folder: &Path) -> anyhow::Result<Result<PathBuf, String>> {
     })
 }
 
-/// Removes all but `keep` snapshots of the region of `new`, which was just saved, and what interrupted saves
-/// left behind.
+/// Removes all but `keep` of one region's snapshots, and the temporary files of its interrupted saves. `new`
+/// is the snapshot of that region that was just saved.
 ///
-/// Snapshots from before a [`Refounding`] are kept and returned: the new cluster's would otherwise replace
-/// every backup of the former cluster. The new cluster's first snapshot stays too, since only that one shows
-/// where it began.
+/// Snapshots from before a [`Refounding`] are kept and returned. Otherwise the new cluster's snapshots would
+/// replace every backup of the former cluster. The new cluster's first snapshot stays too, since only that
+/// one shows where it began.
 pub fn prune(folder: &Path, new: &SavedHeader, keep: NonZeroUsize) -> anyhow::Result<Vec<PathBuf>> {
     let (owner, newest) = (owner(new), name(new));
     let is_own = |name: &str| parse(name).is_some_and(|(found, _)| found == owner);

@@ -10,8 +10,9 @@ use std::sync::Arc;
 
 type Names = BTreeSet<Arc<str>>;
 
-/// The first difference between the verdict and the expectation, as the rest of a sentence that begins with
-/// the request. `is_last` is true for the step's last repetition of the request.
+/// Describes the first difference between a request's `verdict` and what the test `expected`. The text
+/// continues a sentence such as "the request …". `is_last` is true for the step's last repetition of the
+/// request.
 pub(super) fn first_mismatch(
     policies: &[Policy],
     expected: &Expected,

@@ -1,8 +1,8 @@
-//! The region that a test runs in: the daemon's limiter on the embedded store, with a clock that advances
-//! only when a step of the test says so.
+//! The simulated region in which `quorate test` runs a test. It is the daemon's real limiter on the in-memory
+//! store, with a clock that advances only when a step of the test says so.
 //!
-//! It holds all of each limit itself, so it needs no pool and no lease loop, and nothing runs while time
-//! passes.
+//! The region holds all of each limit itself, so it needs no pool and no leases. No background task runs
+//! while time passes.
 
 use quorate_clock::{self as clock, ClockReading};
 use quorate_config::Unmatched;
@@ -78,8 +78,8 @@ impl<'f> Region<'f> {
         }
     }
 
-    /// Applies `fields` to a customer. Before the test `has_begun`, no window is running, so a new anchor
-    /// applies to all windows at once.
+    /// Applies `fields` to a customer. Until the test `has_begun`, no quota window is running, so a new
+    /// anchor (the start date of the customer's windows) applies to all windows at once.
     pub(super) fn set_customer(
         &self,
         name: &str,
@@ -131,9 +131,9 @@ impl<'f> Region<'f> {
     }
 }
 
-/// The policy as it decides in a region that holds all of its limit.
+/// Rewrites a policy so that one region holds all of its limit, and never needs a lease.
 fn without_pool(policy: &Policy) -> Policy {
-    // In `split` mode a sliding limit counts in another way.
+    // Keep a sliding limit out of `split` mode, where it counts in another way.
     let mode = if policy.slides_over().is_some() { Mode::Strict } else { Mode::Split };
     Policy {
         mode,

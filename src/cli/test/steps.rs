@@ -1,4 +1,4 @@
-//! Runs the steps of one test, until one fails.
+//! Runs the steps of one test of `quorate test`, until one fails.
 
 use super::judge;
 use super::region::Region;
@@ -29,7 +29,8 @@ impl From<String> for Failure {
 struct Run<'a> {
     file: &'a TestFile,
     region: Region<'a>,
-    /// The handles of acquisitions, the oldest first.
+    /// The handles of the permits (concurrency slots) that the test has acquired and not released, the oldest
+    /// first.
     permits: VecDeque<String>,
     tested_policies: &'a mut BTreeSet<Arc<str>>,
 }

@@ -1,4 +1,5 @@
-//! The policy settings that weaken a bound, for every kind of limit.
+//! Describes, for `quorate validate`, the policy settings that weaken a *bound*: the most that all regions
+//! together admit.
 
 use quorate_pool::Withholding;
 use quorate_quota::amount::Tokens;
@@ -13,12 +14,12 @@ pub const fn charge_name(policy: &Policy) -> &'static str {
     }
 }
 
-/// True if the bound holds during a store outage.
+/// True if the policy's bound still holds while a region's Redis is down.
 pub fn holds_without_store(policy: &Policy) -> bool {
     policy.on_store_failure == OnStoreFailure::Deny && !policy.shadow
 }
 
-/// Calls [`describe_failure`] with the text for token buckets and fixed-window quotas.
+/// Describes what weakens the bound of a token bucket or a fixed-window quota: see [`describe_failure`].
 pub fn without_store(text: &mut String, policy: &Policy) -> std::fmt::Result {
     let local = "  while a region's Redis does not answer a bucket in memory, empty at first, takes over; what it admits is \
                  taken out of Redis' bucket afterwards (unless the daemon ends before)";
@@ -58,7 +59,8 @@ pub fn describe_failure(text: &mut String, policy: &Policy, local: &str) -> std:
     Ok(())
 }
 
-/// Says in words which tokens may be spent twice if what the policy withholds is given back.
+/// Says in words which tokens may be spent twice, if the policy gives back the tokens that it counted as
+/// spent after a data loss.
 fn tokens_spent_twice(policy: &Policy) -> &'static str {
     if policy.slides_over().is_some() {
         "what was in use of that region's lease"

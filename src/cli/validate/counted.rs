@@ -1,4 +1,5 @@
-//! The guarantee of a counted limit, as text and as JSON.
+//! Describes, as text and as JSON, the guarantee of a *counted* limit: a concurrency limit, or a sliding
+//! window or log without a pool.
 
 use super::caveats::{charge_name, describe_failure, holds_without_store};
 use super::topology::Topology;

@@ -1,4 +1,5 @@
-//! What a policy offers its customers, and the memory that their usage needs.
+//! Describes, for `quorate validate`, a policy's plans and the memory that its usage rows need. A usage row
+//! counts what one bucket has used in one window.
 
 use quorate_pool::USAGE_ROWS_MAX;
 use quorate_quota::amount::Micros;
@@ -6,8 +7,8 @@ use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use std::fmt::Write as _;
 
-/// A member's memory for a million rows of usage with short values, as `benches/regions/customers.rs`
-/// measures it.
+/// The memory that a region's main daemon needs for a million usage rows with short values, as
+/// `benches/regions/customers.rs` measures it.
 const MIB_PER_MILLION_ROWS: i64 = 200;
 
 pub(super) fn describe(policy: &Policy) -> String {
@@ -37,7 +38,7 @@ pub(super) fn describe(policy: &Policy) -> String {
     text
 }
 
-/// How many tenants a meter has room for.
+/// Says how many buckets fit into the usage table, for a policy that only meters usage in windows of `per`.
 pub(super) fn rows_of_meter(policy: &Policy, per: Period) -> String {
     let (windows, room) = (windows_kept(policy.keeps_usage.unwrap_or_default(), per), USAGE_ROWS_MAX);
     let buckets = i64::try_from(room).unwrap_or(i64::MAX) / windows;
@@ -46,7 +47,7 @@ pub(super) fn rows_of_meter(policy: &Policy, per: Period) -> String {
     )
 }
 
-/// The most rows that one bucket has at a time.
+/// The most usage rows that one bucket has at a time, if rows are kept for `keep`.
 fn windows_kept(keep: Micros, period: Period) -> i64 {
     let length = Micros::seconds(period.seconds());
     if period == Period::Never { 1 } else { (keep + length - Micros(1)).0 / length.0 + 1 }

@@ -10,7 +10,7 @@ pub fn tokens(tokens: Tokens) -> String {
     number(tokens.0)
 }
 
-/// Formats millionths with three decimals, or three significant digits below one.
+/// Formats millionths with three decimals. A number below one gets three significant digits.
 pub fn number(millionths: i64) -> String {
     let unit = match millionths.unsigned_abs() {
         100_000.. => 1_000,

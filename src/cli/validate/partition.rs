@@ -1,4 +1,5 @@
-//! Describes what a partition costs the tenants of a policy, and which setting would prevent that.
+//! Describes, for `quorate validate`, which requests of a policy a network partition would deny, and which
+//! setting would prevent that.
 
 use super::numbers::{per_second, tokens};
 use super::topology::Topology;
@@ -7,14 +8,14 @@ use quorate_quota::lease_times::LIVENESS_DEFAULT;
 use quorate_quota::policy::{Division, Mode, OnPartition, Policy, Share};
 use serde_json::{Value as Json, json};
 
-/// A policy in a region that reaches no majority.
+/// How a policy behaves in a region that cannot reach a majority of the regions.
 pub(super) struct Partition<'a> {
     policy: &'a Policy,
     division: Division,
 }
 
 impl<'a> Partition<'a> {
-    /// `None` if the policy has no limit.
+    /// Works out a policy's behaviour in a partition. `None` if the policy has no limit.
     pub(super) fn of(policy: &'a Policy, topology: &Topology) -> Option<Self> {
         Some(Self { policy, division: policy.divide(&topology.regions_of(policy))? })
     }
@@ -26,7 +27,7 @@ impl<'a> Partition<'a> {
         })
     }
 
-    /// One line: what a partition costs, and which setting prevents that.
+    /// One line that says what a cut-off region denies, and which setting prevents that.
     pub(super) fn line(&self) -> String {
         if !self.has_pool() {
             return "costs nothing, since each region's share is fixed".into();
@@ -48,12 +49,13 @@ impl<'a> Partition<'a> {
         self.division.shares.len() == 1
     }
 
-    /// Whether a tenant can have more than the reserves. A customer's limit may exceed the policy's.
+    /// Whether the limit has a pool beyond the regions' reserves. A customer's limit may have one even if the
+    /// policy's own is too small.
     fn has_pool(&self) -> bool {
         self.division.pooled && (self.division.pool().1.is_positive() || self.policy.is_sized())
     }
 
-    /// The smallest share that any region has.
+    /// The smallest reserve that any region has of the limit.
     fn smallest_share(&self) -> Share {
         self.division.shares.iter().copied().min_by_key(|share| (share.cap(), share.rate)).unwrap_or_default()
     }

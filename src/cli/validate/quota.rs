@@ -1,4 +1,4 @@
-//! The guarantee of a fixed-window quota, as text and as JSON.
+//! Describes the guarantee of a fixed-window quota for `quorate validate`, as text and as JSON.
 
 use super::caveats::{charge_name, describe_overshoot, holds_without_store, without_store};
 use super::topology::Topology;

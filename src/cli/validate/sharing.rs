@@ -1,5 +1,6 @@
-//! Describes how well `yield` and `fair_by` can protect tenants, given a policy's burst, and what `pause_max`
-//! does.
+//! Describes, for `quorate validate`, the settings for a bucket that tenants share. With `yield`, a class of
+//! requests leaves tokens to more important classes. With `fair_by`, tenants get equal parts. With
+//! `pause_max`, a caller may pause the bucket.
 
 use quorate_config::decode::format_duration;
 use quorate_quota::amount::Tokens;
@@ -7,8 +8,8 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Class, Floor, Fraction, Policy, Sharing};
 use serde_json::{Value as Json, json};
 
-/// How many requests are assumed to arrive together. The tokens that are kept for others protect a request
-/// only if they cover this many of its cost.
+/// How many requests are assumed to arrive together. The tokens that a flood leaves to others protect a
+/// request only if they cover this many times its cost.
 const REQUESTS_PER_CLUMP: i64 = 5;
 
 /// How much of a full bucket one class of `yield` can take.
@@ -58,12 +59,13 @@ impl SharingFigures {
         Some(Self { classes: floors.iter().map(room).collect(), kept: kept.floor() })
     }
 
+    /// The largest cost of a request that another tenant's flood cannot crowd out.
     fn largest_protected(&self) -> i64 {
         self.kept / REQUESTS_PER_CLUMP
     }
 }
 
-/// The labels and lines of a policy's summary.
+/// The labelled lines about `yield`, `fair_by` and `pause_max` in a policy's summary.
 pub(super) fn lines(policy: &Policy) -> Vec<(&'static str, Option<String>)> {
     let pause = policy.pause_max().map(|most| {
         format!("a caller can stop a bucket in all regions for up to {}", format_duration(most.to_duration()))

@@ -1,4 +1,5 @@
-//! Describes a pooled sliding window or log.
+//! Describes, for `quorate validate`, the guarantee of a sliding window or sliding log whose regions lease
+//! from a pool.
 
 use super::caveats::{charge_name, describe_failure, describe_overshoot, holds_without_store};
 use super::topology::Topology;
@@ -19,7 +20,7 @@ pub(super) struct Sliding<'a> {
 }
 
 impl<'a> Sliding<'a> {
-    /// `None` for any other limit.
+    /// `None` unless the policy is a sliding window or log with a pool.
     pub(super) fn of(policy: &'a Policy, regions: &'a [RegionName]) -> Option<Self> {
         let Limit::Quota(quota) = policy.limit else { return None };
         Some(Self { policy, regions, quota, slide: policy.slide()?, division: policy.divide(regions)? })

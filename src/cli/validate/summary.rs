@@ -1,4 +1,5 @@
-//! Summarizes a policy in a few lines: its bound, which requests wait, and what faults cost.
+//! Summarizes a policy in a few lines, for `quorate validate`: its *bound* (the most that all regions
+//! together admit), which requests wait for a lease, and what happens in a fault.
 
 use super::numbers::{exact, tokens};
 use super::partition::Partition;
@@ -66,7 +67,7 @@ fn matches(policy: &Policy) -> String {
     format!("matches {} in domain {domain}{cost}{}", keys.escape_debug(), scope.unwrap_or_default())
 }
 
-/// The most that all regions together admit.
+/// Says in words the most that all regions together admit of one bucket.
 fn bound(policy: &Policy, division: &Division, regions: &[RegionName]) -> String {
     if let Some(CountedGuarantee { kind, limit, span, .. }) = CountedGuarantee::of(policy, regions) {
         let seconds = span.ceil_seconds();
@@ -94,7 +95,7 @@ fn bound(policy: &Policy, division: &Division, regions: &[RegionName]) -> String
     }
 }
 
-/// The terms that settings other than `max_overshoot` add to the bound.
+/// Says in words what settings other than `max_overshoot` add to the bound.
 fn extra_terms(policy: &Policy, division: &Division) -> String {
     let mut text = String::new();
     if policy.on_partition == Some(OnPartition::Local) {
@@ -133,8 +134,8 @@ fn waits(policy: &Policy, division: &Division, topology: &Topology) -> String {
     }
 }
 
-/// A note on how much of a burst, a sliding limit or permits one region can get. Empty unless the other
-/// regions' reserves keep it below the whole.
+/// A note on how much one region alone can get of a burst, a sliding limit or a concurrency limit. Empty
+/// unless the other regions' reserves keep that below the whole limit.
 fn single_region_note(policy: &Policy, division: &Division) -> String {
     let reach = division.shares.iter().map(Share::cap).min().unwrap_or_default() + division.pool().1;
     let (largest, whole) = (policy.scale.count(reach), policy.scale.count(division.burst));
@@ -154,7 +155,7 @@ pub(super) fn denies_without_store(policy: &Policy) -> bool {
         && without_store(policy).is_none()
 }
 
-/// What passes while Redis does not answer, if anything does.
+/// Says which requests pass while Redis does not answer. `None` if all are denied.
 fn without_store(policy: &Policy) -> Option<&'static str> {
     match policy.on_store_failure {
         OnStoreFailure::Deny => None,
@@ -167,7 +168,7 @@ fn without_store(policy: &Policy) -> Option<&'static str> {
     }
 }
 
-/// Names the regions whose fixed share cannot hold one request.
+/// Names the regions whose fixed share of a `split` limit is too small for one request.
 fn without_share(policy: &Policy, division: &Division, regions: &[RegionName]) -> Option<String> {
     if division.pooled || !division.burst.is_positive() {
         return None;

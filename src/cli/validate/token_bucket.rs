@@ -1,4 +1,4 @@
-//! The guarantee of a token bucket, as text and as JSON.
+//! Describes the guarantee of a token bucket for `quorate validate`, as text and as JSON.
 
 use super::caveats::{charge_name, describe_overshoot, holds_without_store, without_store};
 use super::numbers::{number, per_second, tokens};

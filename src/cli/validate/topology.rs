@@ -1,4 +1,4 @@
-//! The regions and round trip that guarantees are computed for.
+//! The regions, and the round-trip time between them, for which `quorate validate` computes guarantees.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Policy, RegionName};
@@ -13,7 +13,8 @@ pub struct Topology {
 }
 
 impl Topology {
-    /// The regions that share a policy. If none are known, the policy's weights name them.
+    /// The regions that share a policy's limit. If neither `--regions` nor a region file names any, the
+    /// policy's `weights` do.
     pub fn regions_of(&self, policy: &Policy) -> Vec<RegionName> {
         if self.known.is_none() && !policy.weights.is_empty() {
             return policy.weights.keys().cloned().collect();

@@ -1,4 +1,5 @@
-//! Which requests of a policy wait for another region, and what would prevent that, as text and as JSON.
+//! Describes, for `quorate validate`, which requests of a policy wait for a lease from another region, and
+//! what would prevent that.
 
 use super::topology::Topology;
 use quorate_quota::amount::Tokens;
@@ -6,14 +7,14 @@ use quorate_quota::policy::{Division, Mode, Policy, Share};
 use serde_json::{Value as Json, json};
 use std::fmt::{Result, Write as _};
 
-/// The waits of a policy whose regions lease from each other.
+/// A policy whose requests may wait for a lease, with the division of its limit among the regions.
 pub(super) struct Waits<'a> {
     policy: &'a Policy,
     division: Division,
 }
 
 impl<'a> Waits<'a> {
-    /// `None` if there is no other region, or nothing that it could give.
+    /// `None` if no request can wait: there is no other region, or no tokens can move between regions.
     pub(super) fn of(policy: &'a Policy, topology: &Topology) -> Option<Self> {
         let division = policy.divide(&topology.regions_of(policy))?;
         // Regions return their reserves of a quota, but keep those of other limits.
@@ -95,7 +96,8 @@ impl<'a> Waits<'a> {
         }
     }
 
-    /// Names the settings that prevent waits. The text stops before its last verb, which the caller adds.
+    /// Names the settings that prevent waits. The text ends in a subject such as "no request", to which the
+    /// caller adds the verb.
     fn prevention(&self) -> String {
         if self.policy.leases_permits() && self.policy.mode != Mode::Strict {
             return "with `mode: split` no request".to_owned();

@@ -1,7 +1,8 @@
-//! Keeps a data folder that Redis has refused from taking that Redis over later.
+//! Keeps a data folder from taking over a Redis later, once it was refused because that Redis belongs to
+//! another data folder (the *owner*).
 //!
-//! A supervisor restarts a refused daemon for ever. Sooner or later it would find the owner stopped, or Redis
-//! empty. So a refusal lasts until the operator names another Redis, or allows the takeover.
+//! A supervisor restarts a refused daemon for ever. Sooner or later the daemon would find the owner stopped,
+//! or Redis empty. So a refusal lasts until the operator names another Redis, or allows the takeover.
 
 use quorate_os::durable;
 use quorate_store::installation::{InstallationConflict, InstallationRefusal, MayReplace};
@@ -9,19 +10,21 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
 
-/// The file that holds the ban of an empty folder. Every release treats a folder as empty if all its files
-/// end in `.tmp`.
+/// The file that holds the ban of an empty data folder. Its name ends in `.tmp`, because every release treats
+/// a folder with only such files as empty.
 const FILE: &str = "refused.tmp";
 
 /// A lasting refusal of a data folder by one Redis. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ban {
-    /// The key space of the Redis that has refused the folder.
+    /// Identifies the Redis, and the region's keys in it, for which the folder was refused.
     pub(super) key_space: String,
     pub(super) refusal: InstallationRefusal,
 }
 
 impl Ban {
+    /// Whether the ban still holds for the Redis with this `key_space`, given what the operator allows it to
+    /// replace.
     pub(super) fn applies(&self, key_space: &str, may_replace: MayReplace) -> bool {
         let InstallationRefusal { objection, owner, .. } = &self.refusal;
         self.key_space == key_space

@@ -1,7 +1,8 @@
-//! What a data folder remembers of the check that its Redis belongs to it.
+//! A data folder's saved record of the *installation check*, which makes sure that the region's Redis belongs
+//! to this folder. An installation is one data folder, with the daemons that run on it.
 //!
-//! Every folder that Redis has confirmed has this file. So copying the current folder over a refused copy
-//! replaces the refusal together with the log.
+//! Every folder that has passed the check has this file. So copying the current folder over a refused copy
+//! replaces the refusal together with the Raft log.
 
 use super::ban::Ban;
 use quorate_os::durable;
@@ -11,29 +12,31 @@ use std::io;
 use std::path::Path;
 
 const FILE: &str = "installation.json";
-/// The most former installations, whose place in Redis this folder has taken, that are remembered.
+/// The most former installations that are remembered in `FolderRecord::replaced`.
 const REPLACED_MAX: usize = 16;
 
 /// The data folder's record of the installation check. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct FolderRecord {
-    /// Set while daemons have run on the folder without an answer from Redis.
+    /// Set if daemons have run on the folder while Redis was unreachable, so that the check is still
+    /// outstanding.
     pub(super) unconfirmed: Option<Unconfirmed>,
-    /// The folder is an outdated copy. It stays refused even after Redis has lost the record that proved
-    /// this. Without a `ban`, as 0.6.0 writes it, every Redis refuses it.
+    /// True if the folder is an outdated copy. It stays refused even after Redis has lost the record that
+    /// proved this. If there is no `ban`, as in the records of 0.6.0, it is refused for every Redis.
     pub(super) is_old_copy: bool,
     pub(super) ban: Option<Ban>,
-    /// The log's last session when the fields above were written.
+    /// The region's last session with Redis according to the Raft log, when the fields above were written.
     pub(super) session: Option<u64>,
-    /// The key space of the last Redis that has confirmed the folder.
+    /// The key space of the last Redis with which the folder has passed the check.
     #[serde(rename = "home")]
     pub(super) confirmed_by: Option<String>,
+    /// The former installations whose place in Redis this folder has taken.
     pub(super) replaced: Vec<Replaced>,
 }
 
-/// The folder as it was before the first daemon ran on it without an answer from Redis. The check uses this
-/// state, so that log entries which were added since cannot make an old copy look current.
+/// The folder's state before the first daemon ran on it without an answer from Redis. The check uses this
+/// state, so that Raft log entries which were added since cannot make an old copy look current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Unconfirmed {
     pub(super) origin: Origin,

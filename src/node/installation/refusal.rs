@@ -1,4 +1,6 @@
-//! Tells the operator why a member must not use its Redis, and what to type.
+//! The messages that tell an operator why a daemon must not use its Redis with this data folder, and what to
+//! type. An *installation* is one data folder with the daemons that run on it, and a Redis belongs to one
+//! installation.
 
 use quorate_config::Config;
 use quorate_logging::text::printable;
@@ -6,14 +8,14 @@ use quorate_raft::RaftError;
 use quorate_store::installation::{Installation, InstallationConflict, InstallationRefusal, Origin};
 
 const MANUAL_LINK: &str = "see docs/operating/recover.md#a-daemon-refuses-its-redis";
-/// The advice on how to keep an empty folder apart from another installation.
+/// The advice on how to give an empty data folder its own keys in Redis, apart from another installation's.
 const SEPARATE_EMPTY_FOLDER: &str =
     "another database or server in `store.redis.url`, or another `cluster.name` or `region`";
-/// The advice on how to keep a folder with a log apart from another installation. Its cluster and region
-/// names cannot change.
+/// The advice on how to give a data folder with a Raft log its own keys in Redis. Such a folder's cluster and
+/// region names cannot change.
 const SEPARATE_FOLDER: &str = "another database or server in `store.redis.url`, or an empty data_dir and another `cluster.name` or `region`";
 const COPY_ADVICE: &str = "copy the current data_dir over this one, as `rsync -a --delete` does";
-/// The most characters of a host or a path from Redis.
+/// The most characters that a message shows of a host name or path that was read from Redis.
 const SHOWN_MAX: usize = 200;
 
 pub(super) fn name(owner: &Installation) -> String {

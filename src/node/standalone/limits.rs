@@ -1,4 +1,5 @@
-//! Gives a standalone daemon's limiter its policies, as the lease loop does for a member.
+//! Gives a standalone daemon (one without a cluster) its policies, from the gateway's configuration. It also
+//! saves xDS configurations in Redis, so that a new daemon can start before its management server answers.
 
 use super::time::RedisTime;
 use quorate_config::{Config, GatewaySource, Unmatched};
@@ -16,28 +17,31 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the saved configuration is written again, in case Redis has lost it.
+/// How often the gateway's configuration is saved again, in case Redis has lost it.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const SAVE_RETRY: Duration = Duration::from_secs(1);
-/// The most management servers whose configurations one Redis keeps.
+/// The most xDS management servers whose configurations one Redis keeps.
 const SAVED_MAX: usize = 16;
 
 /// What is saved in the store: the last configuration for each xDS node id and management server, oldest
 /// first.
 type SavedConfigs = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 
-/// The data that is saved in the store after [`SavedConfigs`]. Earlier releases neither read nor write it.
+/// Records which counters in Redis each policy uses. It is saved in the store after [`SavedConfigs`]. Earlier
+/// releases neither read nor write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct CountAssignments {
-    /// The result of [`upgraded_at`] when this record was first written.
+    /// When this store was upgraded from an earlier release, or zero if none has used it: see
+    /// [`upgraded_at`].
     upgraded_at: Micros,
-    /// The [`Policy::counted_as`] of each policy. `None` if an earlier release has counted them all by name.
+    /// The name under which each policy counts, its [`Policy::counted_as`]. `None` if an earlier release has
+    /// counted all policies under their own names.
     counted_as: Option<BTreeMap<Arc<str>, Option<Arc<str>>>>,
 }
 
 impl CountAssignments {
-    /// Sets which counts each policy uses. One that is new to this store continues the counts of a policy
-    /// that matched its requests and more.
+    /// Sets which counters each policy uses. A policy that is new to this store continues the counters of a
+    /// broader policy that matched its requests before.
     fn assign(&mut self, policies: &mut [Policy]) {
         share_counts(policies, |name| {
             self.counted_as.as_ref().map_or(Some(None), |known| known.get(name).cloned())
@@ -118,8 +122,8 @@ async fn save(
     Ok((saved, counts))
 }
 
-/// The policies of all sources by name, or `None` while some source has neither delivered a configuration nor
-/// has a saved one.
+/// The policies of all gateway sources, sorted by name. `None` while some source has neither delivered a
+/// configuration nor has a saved one.
 fn policies(followed: &Followed, saved: &SavedConfigs) -> Option<Vec<Policy>> {
     let mut all = BTreeMap::new();
     for source in &followed.sources {
@@ -130,8 +134,8 @@ fn policies(followed: &Followed, saved: &SavedConfigs) -> Option<Vec<Policy>> {
     Some(all.into_values().collect())
 }
 
-/// Makes the policy give this Redis the whole limit, and the whole of each override. It gets no local
-/// buckets, since one in each daemon would multiply the limit.
+/// Rewrites the policy so that this Redis holds its whole limit, and the whole of each override.
+/// `on_store_failure: local` becomes `deny`, since a bucket in each daemon's memory would multiply the limit.
 fn with_whole_limit(policy: Policy) -> Policy {
     let on_store_failure = match policy.on_store_failure {
         OnStoreFailure::Local => OnStoreFailure::Deny,
@@ -151,7 +155,7 @@ fn with_whole_limit(policy: Policy) -> Policy {
 
 fn activate(config: &Config, core: &Core, (policies, upgraded_at): &(Vec<Policy>, Micros)) {
     let before = core.active();
-    // Ids outlive a change, because a request in flight may look its policy up again.
+    // A policy keeps its id across a change, because a request in flight may look its policy up again.
     let ids: BTreeMap<&str, u32> =
         before.policies().map(|active| (&*active.policy.name, active.id)).collect();
     let mut unused = (0..u32::MAX).filter(|id| before.policy(*id).is_none());

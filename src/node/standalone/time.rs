@@ -1,7 +1,8 @@
-//! The time of a standalone daemon. All take it from their Redis, so that they agree on the windows.
+//! The clock of a standalone daemon (one without a cluster). All such daemons take the time from their shared
+//! Redis, so that they agree on the quota windows.
 //!
-//! They bill nothing and have no command to set the time back, so they also follow a backward step once it
-//! has lasted.
+//! They bill nothing and have no command to set the time back. So they also follow a backward step of Redis'
+//! clock, once it has lasted.
 
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_limiter::Core;
@@ -9,8 +10,8 @@ use quorate_limiter::cluster_time::Anchor;
 use quorate_quota::amount::Micros;
 use std::time::Duration;
 
-/// The largest backward step of Redis' clock that is waited out instead of followed. Time then stands still,
-/// since Redis still has the counts of the later windows.
+/// The largest backward step of Redis' clock that is waited out instead of followed. The daemon's time stands
+/// still meanwhile, since Redis still has the counts of the later windows.
 const WAITED_OUT_STEP_MAX: Micros = Micros::seconds(5);
 
 pub(super) struct RedisTime(SteadyClock);
@@ -20,7 +21,7 @@ impl RedisTime {
         Self(SteadyClock::new(hold, redis_now))
     }
 
-    /// Sets the limiter's time, while Redis' clock shows `redis_now`.
+    /// Updates the limiter's time from `redis_now`, the current reading of Redis' clock.
     pub(super) fn follow(&self, core: &Core, redis_now: Micros) {
         let (time, mono) = (core.time(), clock::now());
         time.steady_clock().watch(mono, clock::wall(), None);

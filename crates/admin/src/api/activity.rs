@@ -1,4 +1,7 @@
-//! Gathers a customer's activity for support staff: the balance of each limit, and its denials.
+//! Gathers a customer's activity for support staff: its balance under each limit, and its denied requests.
+//!
+//! A balance is first drafted from the pool (the state that Raft replicates), and then completed from each
+//! region's store (Redis or memory). A usage row counts what one bucket has used in one window.
 
 use super::customers::time_text;
 use super::expiring_credit;
@@ -17,9 +20,10 @@ use quorate_server::admin::TimeRange;
 use quorate_server::state::{Balance, CustomerActivity, DenialCount, UnitState};
 use std::collections::BTreeMap;
 
-/// The most buckets of one policy in an answer.
+/// The most buckets of one policy that a customer's activity lists.
 const BUCKETS_MAX: usize = 16;
-/// The most buckets whose stores are read for one answer. Further balances are derived from usage alone.
+/// The most buckets that are read from the regions' stores for one customer's activity. Further balances are
+/// derived from the usage rows alone.
 const READS_MAX: usize = 64;
 /// The largest limit that is read through a [`bucket_view`], which counts millionths of a token and would
 /// overflow.
@@ -30,10 +34,10 @@ struct DraftBalance {
     balance: Balance,
     /// The policy's id and the bucket, if the balance is that of a single bucket.
     bucket: Option<(u32, BucketId)>,
-    /// The usage beyond the limit that is not shown as debt: as much as just-expired credit will pay, or all
-    /// of it for a removed customer.
+    /// The tokens used beyond the limit that are not shown as debt. Credit that has just expired will pay for
+    /// them. For a removed customer, all of them are excused.
     excused_debt: u64,
-    /// What resets and corrections have added to the limit. It may be negative.
+    /// The tokens that operators' bucket resets and corrections have added to the limit. It may be negative.
     corrected: i64,
 }
 
@@ -82,7 +86,7 @@ async fn completed(
     let held = left.map(|left| Tokens(left).floor().unsigned_abs().min(balance.limit));
     let size = balance.limit.saturating_add_signed(corrected);
     let remaining = held.or(used.map(|used| size.saturating_sub(used).min(balance.limit)));
-    // A reset forgives a debt, and leaves the usage as it is.
+    // A bucket reset forgives a debt but does not lower the usage. So only an empty bucket can be in debt.
     let debt = used.map(|used| {
         if remaining == Some(0) { used.saturating_sub(size.saturating_add(excused_debt)) } else { 0 }
     });
@@ -100,8 +104,8 @@ struct CustomerView<'a> {
 }
 
 impl CustomerView<'_> {
-    /// The customer's balances under one policy, as far as the pool knows them. If the policy has keys beside
-    /// the customer's, only the rows of usage show which buckets the customer has.
+    /// Drafts the customer's balances under one policy, from the pool alone. If the policy matches on more
+    /// keys than the customer's, the customer may have many buckets, which are found through its usage rows.
     fn drafts(&self, id: u32, policy: &Policy) -> Vec<DraftBalance> {
         let customer_map = self.pool.customers();
         let window =

@@ -1,5 +1,5 @@
-//! Carries out `quorate audit` for one page of buckets: checks that each bucket's balance is its limit less
-//! its usage, first in the pool and then in the regions' stores.
+//! Carries out `quorate audit` for one page of buckets. It checks that each bucket's balance equals its limit
+//! less its usage: first in the replicated pool, and then in each region's store (Redis or memory).
 
 mod blockers;
 mod check;
@@ -19,12 +19,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After this time a page takes no more buckets, and leaves the rest to the next.
+/// How long one page of the audit may scan for buckets. The remaining buckets are left to the next page.
 const PAGE_TIME: Duration = Duration::from_secs(3);
-/// How many rows of usage the scan reads before it yields to other tasks.
+/// How many usage rows the scan reads before it yields to other tasks.
 const ROWS_STEP: usize = 2_048;
-/// The pause before a difference is read again. It may be transient: a request that spans shards charges its
-/// bucket before its usage, and a peer may lag behind the log.
+/// The pause before a bucket that seems unbalanced is read again. The difference may be transient: a request
+/// that spans Redis shards charges its bucket before its usage, and a peer may lag behind the Raft log.
 const SECOND_READING_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, ApplyError> {
@@ -65,6 +65,7 @@ pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, 
 /// A scan for the buckets to audit. It reads a copy of the usage table, so it needs no lock on the pool.
 struct BucketScan {
     selection: UsageSelection,
+    /// The last bucket that was scanned.
     after: Option<BucketId>,
     is_done: bool,
     until: Instant,
@@ -75,7 +76,8 @@ impl BucketScan {
         self.is_done || Instant::now() >= self.until
     }
 
-    /// The next buckets to check. Advances by at least one row, even after the deadline.
+    /// Returns up to `count` more buckets to check. Advances by at least one usage row, even after the
+    /// deadline.
     async fn take(&mut self, count: usize) -> Vec<BucketId> {
         let mut buckets = Vec::new();
         loop {
@@ -87,6 +89,7 @@ impl BucketScan {
         }
     }
 
+    /// Scans up to `ROWS_STEP` usage rows, and adds the selected buckets until `buckets` has `count`.
     fn step(&mut self, buckets: &mut Vec<BucketId>, count: usize) {
         let mut rows = self.selection.running_buckets(self.after).peekable();
         for (bucket, is_selected) in rows.by_ref().take(ROWS_STEP) {
@@ -100,6 +103,7 @@ impl BucketScan {
     }
 }
 
+/// Sums the `checks` up: the unbalanced buckets, and the regions and policies that could not be checked.
 fn report(admin: &Admin, selection: &UsageSelection, checks: Vec<BucketCheck>) -> AuditPage {
     let (mut page, mut unchecked, mut blockers) =
         (AuditPage::default(), BTreeMap::new(), BlockerCache::default());

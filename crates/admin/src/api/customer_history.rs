@@ -1,4 +1,5 @@
-//! Describes the changes, top-ups and expiries of one customer for an operator.
+//! Describes one customer's history for an operator: the changes of its plan and limits, its top-ups, and the
+//! expiries of its credit.
 
 use super::customers::time_text;
 use super::{expiring_credit, scheduled};
@@ -10,7 +11,8 @@ use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc333
 pub(super) fn entries(pool: &Pool, customer: CustomerId) -> Vec<CustomerHistoryEntry> {
     let mut expiries = expiring_credit::history(pool, customer);
     expiries.sort_by_key(|(at, _)| *at);
-    // Regions' clocks may differ, so the changes keep the order of the log.
+    // Regions' clocks may differ, so the changes stay in the order of the Raft log and are not sorted by
+    // time.
     let mut history = Vec::new();
     for (change, note) in pool.customer_history(customer) {
         let Some(change) = describe(pool, &change) else { continue };
@@ -31,6 +33,7 @@ fn unit(pool: &Pool, policy: &str) -> Option<UnitState> {
     UnitState::of(pool.policies().find(|of| *of.policy.name == *policy)?.policy)
 }
 
+/// An amount of `tokens` as text, in the policy's unit if it has one.
 fn shown(pool: &Pool, policy: &str, tokens: u64) -> String {
     amount_text(unit(pool, policy).as_ref(), tokens)
 }

@@ -1,4 +1,7 @@
-//! Shows and changes customers through the log.
+//! Shows and changes registered customers, for the admin API. Changes are committed to the Raft log.
+//!
+//! A customer's *terms* are its plan, its own limits, its anchor (the date from which its billing windows
+//! run) and whether it is suspended. Its *revision* is a number that grows when it changes.
 
 use super::money::{self, CustomerSnapshot};
 use super::proposal::{
@@ -39,12 +42,12 @@ use tokio::time::Instant;
 /// The most invalid edits that one answer reports.
 const FAULTS_MAX: usize = 100;
 
-/// The customers and the policies with a `customer_key`, at one log index.
+/// A copy of the customers, and of the policies with a `customer_key`, as of one Raft log index.
 struct CustomerCatalog<'a> {
     customer_map: Customers,
     scheduled: AllScheduled,
     policies: Vec<Arc<Policy>>,
-    /// The distinct `customer_key`s of those policies. Most clusters have one.
+    /// The distinct `customer_key`s of the `policies`. Most clusters have one.
     keys: BTreeSet<Arc<str>>,
     redaction: &'a Redaction,
 }
@@ -142,8 +145,8 @@ impl<'a> CustomerCatalog<'a> {
                     let kept = before.as_ref().filter(|_| *intent != Intent::Replace);
                     let mut base = kept.map(|kept| kept.terms.clone()).unwrap_or_default();
                     if *intent == Intent::Replace && fields.get("anchor").is_none() {
-                        // A client that replaces the customer cannot know the anchor that a restart has set,
-                        // so keep it.
+                        // A client that replaces the customer cannot know the anchor that a restart of its
+                        // billing windows has set. So keep that anchor.
                         base.anchor = pool.read().anchor_of_restart(CustomerId::of(&name));
                     } else {
                         is_unconditional = *intent == Intent::Replace && edit.expected == Expected::Any;
@@ -171,6 +174,7 @@ impl<'a> CustomerCatalog<'a> {
         if faults.is_empty() { Ok(planned) } else { Err(CustomerError::Invalid(faults)) }
     }
 
+    /// Describes a customer for the admin API, without its history and its limits in force.
     fn state(&self, customer: &Customer, terms: &CustomerTerms) -> CustomerState {
         let noted = self.scheduled.of(CustomerId::of(&customer.name));
         let unit = |name: &str| UnitState::of(self.policies.iter().find(|policy| *policy.name == *name)?);
@@ -188,7 +192,7 @@ impl<'a> CustomerCatalog<'a> {
     }
 }
 
-/// The contents of the operation to propose, and the number of its changes of each kind.
+/// The customer changes to propose to the Raft log, and counts of the added, changed and unchanged customers.
 #[derive(Default)]
 struct PlannedEdits {
     changes: Vec<CustomerChange>,
@@ -197,9 +201,8 @@ struct PlannedEdits {
 }
 
 impl PlannedEdits {
-    /// Adds the change of one customer from `before` to `next`. The pool applies it only if the customer
-    /// still has this `revision`, unless the change `is_unconditional`: it replaces the customer, whatever it
-    /// was.
+    /// Adds the change of one customer from `before` to `next`. The pool applies the change only if the
+    /// customer still has this `revision`. With `is_unconditional`, it replaces the customer at any revision.
     fn add(
         &mut self,
         name: String,
@@ -226,7 +229,7 @@ impl PlannedEdits {
                 expected = Some(revision);
             }
         }
-        // Even an unchanged customer goes through the log, because this copy of the pool may lag.
+        // Propose even a customer that seems unchanged, because this member's copy of the pool may lag.
         self.changes.push(CustomerChange { name, expected, terms });
     }
 }
@@ -381,8 +384,8 @@ impl CustomerSource for Admin {
     }
 }
 
-/// Plans and commits the `edits`. Plans again if another change came between, since the edits may depend on
-/// what it changed.
+/// Plans and commits the `edits`. If a concurrent change conflicts, plans them again, since they may depend
+/// on what it changed.
 async fn edit(
     admin: &Admin,
     edits: Vec<CustomerEdit>,
@@ -463,7 +466,7 @@ pub(super) async fn commit(
     }
 }
 
-/// Waits briefly until this member decides with this `revision` of the customers, or a later one.
+/// Waits briefly until this daemon's limiter uses this `revision` of the customers, or a later one.
 async fn await_revision(admin: &Admin, revision: u64) {
     let applied = || match admin.core().active() {
         active if active.is_known() => active.customers.customer_map.revision(),
@@ -472,6 +475,7 @@ async fn await_revision(admin: &Admin, revision: u64) {
     await_applied(|| applied() >= revision).await;
 }
 
+/// Converts the pool's refusal of a customer change into an error of the admin API.
 pub(super) fn refused(refusal: CustomerRefusal) -> ApplyError {
     use CustomerRefusal::*;
     match refusal {
@@ -486,6 +490,7 @@ pub(super) fn refused(refusal: CustomerRefusal) -> ApplyError {
     }
 }
 
+/// The error for a name that is no registered customer.
 pub(super) fn unknown(name: &str) -> ApplyError {
     ApplyError::NotFound(format!(
         "there is no customer {}; `quorate customers set` registers one",

@@ -11,13 +11,14 @@ use quorate_server::state::{LayoutChangeState, PolicyChangeState, WithheldState}
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Removing this many policies is a large removal, however many remain.
+/// A change that removes this many policies gets a warning, however many remain.
 const LARGE_REMOVAL: usize = 10;
 const WARNINGS_MAX: usize = 20;
-/// The most plans that the text of a limit names.
+/// The most plans that [`limit_text`] names.
 const PLANS_NAMED_MAX: usize = 8;
 
-/// The policies that differ, before and after: removed ones first, then the others in their new order.
+/// The policies that differ, as pairs of the old and the new version. Removed policies come first, then the
+/// others in their new order.
 pub struct Differences<'a>(pub Vec<(Option<&'a Policy>, Option<&'a Policy>)>);
 
 impl<'a> Differences<'a> {
@@ -65,7 +66,7 @@ impl<'a> Differences<'a> {
         is_large.then(|| format!("this removes {removed} of {total} policies"))
     }
 
-    /// The entries of `all` that belong to added or changed policies, in the admin API's form.
+    /// The withheld tokens in `all` that belong to added or changed policies, in the admin API's form.
     pub fn withheld(&self, all: Vec<Withholding>) -> Vec<WithheldState> {
         let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
         let state = |withheld: Withholding| WithheldState {
@@ -77,6 +78,7 @@ impl<'a> Differences<'a> {
         all.into_iter().filter(|withheld| names.contains(&withheld.policy)).map(state).collect()
     }
 
+    /// The delayed changes of mode, reserve or weights in `all` that belong to added or changed policies.
     pub fn layout_changes(&self, all: Vec<LayoutChange>) -> Vec<LayoutChangeState> {
         let names: HashSet<_> = self.added().chain(self.changed()).map(|policy| &policy.name).collect();
         all.into_iter().filter(|change| names.contains(&change.policy)).map(layouts::describe).collect()
@@ -86,7 +88,7 @@ impl<'a> Differences<'a> {
         let removed = self.removed().filter(|policy| allowance(policy).is_some());
         let removed: HashMap<_, _> = removed.map(|old| ((&old.domain, &old.matches), old)).collect();
         let warnings = self.0.iter().filter_map(|&(old, new)| {
-            // The module `money` warns about credit.
+            // Skip customers' prepaid credit here, since the module `money` warns about it.
             let new = new.filter(|new| !new.is_prepaid() || new.plans.is_none())?;
             let name = &new.name;
             let effect = format!("counting starts anew, so every caller gets a second {}", allowance(new)?);
@@ -113,7 +115,7 @@ impl<'a> Differences<'a> {
             })
         });
         let of_usage = self.0.iter().filter_map(|&(old, new)| usage_warning(old?, new?));
-        // The module `money` warns about the costs of billed policies.
+        // Skip billed policies here, since the module `money` warns about changes of their `cost`.
         let of_costs =
             self.0.iter().filter_map(|&(old, new)| cost_warning(old.filter(|old| !is_billed(old))?, new?));
         let warnings =
@@ -127,7 +129,8 @@ impl<'a> Differences<'a> {
     }
 }
 
-/// A policy's limit as text, with the plans that its `other` version lacks or gives another amount.
+/// A policy's limit as text. It also names each plan that the `other` version of the policy lacks, or gives a
+/// different amount.
 fn limit_text(policy: &Policy, other: Option<&Policy>) -> String {
     let others = other.and_then(|other| other.plans.as_ref());
     let plans = policy.plans.iter().flat_map(|plans| &plans.amounts);
@@ -143,8 +146,8 @@ fn limit_text(policy: &Policy, other: Option<&Policy>) -> String {
     text
 }
 
-/// Warns that a policy which gains `usage` lacks the earlier charges in its first rows. The module `money`
-/// warns about a policy that loses `usage`.
+/// Warns if a policy begins to count `usage`, because the counts of its current windows lack all earlier
+/// charges. The module `money` warns about a policy that stops counting.
 fn usage_warning(old: &Policy, new: &Policy) -> Option<String> {
     let begins = old.keeps_usage.is_none() && new.keeps_usage.is_some() && old.period().is_some();
     let effect =
@@ -157,7 +160,8 @@ pub(super) fn is_billed(policy: &Policy) -> bool {
     (policy.plans.is_some() || policy.keeps_usage.is_some()) && !policy.shadow
 }
 
-/// Warns of a changed `cost`: a request with `costs` pays nothing to a policy whose cost it does not name.
+/// Warns if a policy's `cost` setting changes. A request with named `costs` pays nothing to a policy whose
+/// cost name it lacks.
 pub(super) fn cost_warning(old: &Policy, new: &Policy) -> Option<String> {
     let effect = match (&old.cost, &new.cost) {
         (Some(cost), None) => format!("no longer charges the cost `{cost}`, but the request's plain `cost`"),

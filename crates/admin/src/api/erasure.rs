@@ -1,4 +1,5 @@
-//! Erases a customer at an operator's request. `pool/apply/erase.rs` has the steps that follow.
+//! Erases a customer's name and data from the cluster, at an operator's request. This file checks the request
+//! and proposes the erasure to the Raft log. `pool/apply/erase.rs` has the steps that follow.
 
 mod money_at_stake;
 
@@ -29,7 +30,7 @@ use tokio::time::Instant;
 /// outage. Then each region searches its store for the name, and each member replaces its log with a
 /// snapshot.
 const GONE_WITHIN: Micros = Micros::seconds(120);
-/// How many ledgers, customers and rows of usage add one second to the estimated duration of an erasure.
+/// An erasure's estimated duration grows by one second for each this many ledgers, customers and usage rows.
 const ITEMS_PER_SECOND: i64 = 10_000;
 /// The most prepaid balances that one erasure empties. Each needs a query to every region.
 const CREDITS_MAX: usize = 64;
@@ -83,7 +84,8 @@ pub(super) async fn erase(
         }
         commit(admin, op, Instant::now() + COMMIT_TIMEOUT).await?.map_err(refused)?;
         quorate_logging::info!(rows, by, reason, "a customer was erased through the admin listener");
-        // Until a region has confirmed the erasure, it does not count the name's new usage.
+        // Wait for the regions to confirm the erasure: until then, they do not count new usage under this
+        // name.
         await_applied(|| {
             let pool = admin.raft().pool();
             let pool = pool.read();
@@ -103,12 +105,14 @@ pub(super) async fn erase(
     })
 }
 
+/// The request keys whose values may be customers' names.
 fn customer_keys(pool: &Pool) -> Vec<Arc<str>> {
     let keys = pool.policies().filter_map(|view| view.policy.customer_key().map(Arc::from));
     Vec::from_iter(BTreeSet::from_iter(keys.chain([DEFAULT_CUSTOMER_KEY.into()])))
 }
 
-/// The rows of usage that contain the name but are not the customer's own. Scans a copy of the table.
+/// The buckets whose usage rows contain the erased name, although the buckets are not the customer's own.
+/// Scans a copy of the usage table.
 async fn other_rows(admin: &Admin, id: CustomerId, names: ErasedNames) -> Result<Vec<BucketId>, ApplyError> {
     let usage = admin.raft().pool().read().usage().clone();
     let walk = move || {

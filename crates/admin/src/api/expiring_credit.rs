@@ -1,4 +1,5 @@
-//! Credit that expires, as the admin API shows it.
+//! Describes prepaid credit that has an expiry date, for the admin API. A bucket's credit has one *part* for
+//! each such date.
 
 use super::customers::time_text;
 use quorate_pool::{DatedCredit, DatedPart, Pool};
@@ -16,11 +17,13 @@ pub(super) fn expiring(pool: &Pool, bucket: BucketId) -> Vec<Expiring> {
         .collect()
 }
 
+/// The tokens of a bucket's credit that have expired unspent.
 pub(super) fn expired(pool: &Pool, bucket: BucketId) -> i64 {
     pool.dated_credit(bucket).as_ref().map_or(0, DatedCredit::expired)
 }
 
-/// Caps the `expiring` parts at what the regions say is `remaining`, which is more recent than their usage.
+/// Caps the sum of the `expiring` parts at the tokens `remaining` in the regions' stores. The parts come from
+/// reported usage, which lags behind the stores.
 pub(super) fn capped_at(mut expiring: Vec<Expiring>, mut remaining: u64) -> Vec<Expiring> {
     for part in expiring.iter_mut().rev() {
         part.amount = part.amount.min(remaining);
@@ -30,7 +33,7 @@ pub(super) fn capped_at(mut expiring: Vec<Expiring>, mut remaining: u64) -> Vec<
     expiring
 }
 
-/// An entry for each expiry of a customer's credit, with its time.
+/// A line of the customer's history for each expiry of its credit, with the time of the expiry.
 pub(super) fn history(pool: &Pool, customer: CustomerId) -> Vec<(Micros, CustomerHistoryEntry)> {
     let mut entries = Vec::new();
     for credit in pool.dated_credits(customer) {

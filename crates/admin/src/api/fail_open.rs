@@ -1,4 +1,5 @@
-//! Begins and ends a region's `fail-open` orders.
+//! Begins and ends a region's `fail-open` orders. With such an order, an operator lets the region admit
+//! requests on its own while it is cut off from the other regions.
 
 use super::proposal::audit_note;
 use crate::Admin;
@@ -14,7 +15,8 @@ use quorate_quota::policy::{Mode, Policy};
 use quorate_server::admin::{ApplyError, FailOpenRequest, FailOpenSource};
 use quorate_server::state::{FailOpenOrder, FailOpenState, rfc3339};
 
-/// The most orders in force at a time. The list stays short because replicas read it every second.
+/// The most `fail-open` orders in force at a time. The list must stay short because replicas read it every
+/// second.
 const ORDERS_MAX: usize = 64;
 const WHY_NOT_PERMITS: &str =
     "a region that is cut off has only its reserve of `strict` permits; give them `mode: approximate`";
@@ -43,6 +45,7 @@ impl FailOpenSource for Admin {
     }
 }
 
+/// Begins or ends the requested order in memory, and queues a note for the audit trail.
 fn record(admin: &Admin, request: FailOpenRequest) -> Result<(), ApplyError> {
     let FailOpenRequest { policy, length, by, reason } = request;
     let millis = u64::try_from(length.unwrap_or_default().as_millis()).unwrap_or(0);
@@ -62,7 +65,7 @@ fn record(admin: &Admin, request: FailOpenRequest) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Refuses an order that could not change any decision.
+/// Refuses a `fail-open` order that could not change any decision.
 fn check(admin: &Admin, policy: Option<&str>) -> Result<(), ApplyError> {
     let Some(core) = admin.serving_core() else {
         let why = "this daemon is in charge of no region's callers; ask that region's member";
@@ -107,6 +110,7 @@ fn end(stored_orders: &mut StoredOrders, order: &FailOpenOrder) -> Result<bool, 
     Ok(stored_orders.orders.len() < before)
 }
 
+/// Warns of what the `orders` do not open: `strict` concurrency limits, and withheld tokens.
 fn warnings(core: &Core, orders: &[FailOpenOrder]) -> Vec<String> {
     let (active, losses) = (core.active(), core.faults().losses());
     let is_open = |name: &str| orders.iter().any(|order| order.policy.as_deref().is_none_or(|of| of == name));

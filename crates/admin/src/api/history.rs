@@ -1,4 +1,4 @@
-//! Reads the policy history from this region's copy of the pool.
+//! Reads the policies in force, and their earlier versions, from this region's copy of the replicated state.
 
 use super::differences::Differences;
 use crate::Admin;
@@ -16,8 +16,8 @@ use std::sync::Arc;
 pub struct PoliciesInForce {
     pub version: u64,
     pub policies: Vec<Arc<Policy>>,
-    /// A description of one gateway whose configuration some region follows, for messages. `None` if there is
-    /// none.
+    /// Describes, for messages, one gateway (such as Envoy) from whose configuration some region takes
+    /// policies. `None` if there is no such gateway.
     pub gateway: Option<String>,
     audit_trail: AuditTrail,
 }

@@ -1,8 +1,8 @@
-//! Estimates, for a dry run, which tenants a changed limit would deny.
+//! Estimates which tenants a changed limit would deny, for the dry run of a policy change.
 //!
-//! The estimate uses the [recent demand](crate::overview::demand) of each region's busiest buckets, and the
-//! rows of usage. Both come from a policy in force that counts the same requests: the changed one, or
-//! another.
+//! The estimate replays the [recent demand](crate::overview::demand) of each region's busiest buckets, and
+//! reads the usage rows. Both come from the *source*: a policy in force that counts the same requests as the
+//! changed one. It may be the changed policy itself.
 
 mod replay;
 
@@ -25,7 +25,8 @@ use replay::ReplayOutcome;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most estimates in one dry run. Each may read all of its policy's rows of usage.
+/// The most changed policies that get an estimate in one dry run. Each estimate may read all usage rows of
+/// its policy.
 const ESTIMATES_MAX: usize = 32;
 const EXAMPLES_MAX: usize = 3;
 
@@ -37,11 +38,12 @@ struct ImpactQuery {
     source: Policy,
 }
 
-/// What the cluster knows of its tenants, at the cluster time `now`.
+/// The tenants' recent demand, plans and usage, gathered from all regions at the cluster time `now`.
 #[derive(Default)]
 struct TenantData {
     /// The recent demand of each tenant, added up over the regions.
     demand: BTreeMap<BucketId, BucketDemand>,
+    /// The longest time for which any region has recorded demand.
     observed: Micros,
     missing_regions: Vec<String>,
     customer_map: Customers,
@@ -49,7 +51,8 @@ struct TenantData {
     now: Micros,
 }
 
-/// The impact of each of the `differences`, in their order.
+/// Estimates whom each of the changed policies in `differences` would deny. The results are in the same
+/// order.
 pub(super) async fn of_changes(
     admin: &Admin,
     in_force: &[Arc<Policy>],
@@ -115,8 +118,9 @@ impl ImpactQuery {
             return Err("that depends on each customer's credit");
         }
         let shows_demand = |source: &&Policy| {
-            // Prepaid credit is no source, since it sees only the requests that its quotas do not pay for.
-            // The `customer_key` must be the same, since only then does a bucket's id identify the customer.
+            // Prepaid credit cannot be the source, since it sees only the requests that no quota pays for.
+            // The source also needs the same `customer_key`, since only then does a bucket's id identify the
+            // customer.
             let is_metered = source.limit.amount().is_some() && !source.is_prepaid();
             let has_customers = new.customer_key().is_none_or(|key| source.customer_key() == Some(key));
             is_metered && has_customers && charges_alike(source, new)
@@ -176,8 +180,8 @@ impl TenantData {
         }
     }
 
-    /// Estimates whom one change would deny. `counted` has the buckets whose rows of usage are relevant to
-    /// it.
+    /// Estimates whom one policy change would deny. `counted` has the buckets whose usage rows apply to the
+    /// new limit.
     fn impact(&self, query: &ImpactQuery, counted: &[BucketId]) -> Impact {
         let ImpactQuery { old, new, source } = query;
         let mut impact = Impact { missing_regions: self.missing_regions.clone(), ..Impact::default() };
@@ -222,6 +226,7 @@ impl TenantData {
         self.customer_map.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone())
     }
 
+    /// Whether the usage row belongs to the policy's current keys and current window.
     fn is_running(&self, policy: &Policy, row: &UsageRow<'_>) -> bool {
         row.values.entries().map(|(key, _)| key).eq(policy.matches.iter().map(|rule| &*rule.key))
             && self.customer_map.window_at(policy, row.bucket, self.now) == Some(row.period.window)

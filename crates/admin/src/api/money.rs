@@ -1,8 +1,11 @@
 //! Works out the *money at stake* in a change of policies: what it does to prepaid credit, and to the limits
 //! that customers pay for. Each effect is one `MoneyState`, which an operator must accept.
 //!
-//! This reads all customers and rows of usage once, and only if the change gives a policy other buckets or
-//! other amounts, or removes the `then` that ties credit to a quota.
+//! The calculation reads all customers and usage rows once. It does so only if the change gives a policy
+//! other buckets or other amounts, or removes a `then`. A quota's `then` names the prepaid credit that pays
+//! once the quota is used up.
+//!
+//! A *running* window is a quota's current one. A *top-up* adds bought tokens to a bucket's limit.
 
 mod cohorts;
 mod removal;
@@ -40,7 +43,7 @@ pub(super) struct CustomerSnapshot {
 struct CustomerBalance {
     left: u64,
     used: u64,
-    /// The part of `left` that top-ups have brought.
+    /// The tokens in `left` that come from top-ups.
     bought: u64,
     /// The limit without top-ups.
     base: u64,
@@ -49,12 +52,14 @@ struct CustomerBalance {
 /// The tokens used of each of a policy's buckets in their running windows.
 struct RunningBuckets {
     used: BTreeMap<BucketId, u64>,
-    /// True if the usage is known, and no bucket can be missing.
+    /// True if the policy counts usage and none of its buckets can be missing from `used`.
     are_exact: bool,
 }
 
+/// Each customer's balance under one policy.
 struct Balances {
     of: BTreeMap<CustomerId, CustomerBalance>,
+    /// False if the balances are only estimates, so that messages say "about".
     are_exact: bool,
 }
 
@@ -107,7 +112,7 @@ pub(super) fn at_stake(
 }
 
 /// The money at stake if a policy stops enforcing its limit on some requests. The caller reports it only if
-/// the policy has customers or rows of usage.
+/// the policy has customers or usage rows.
 fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     let effect = if new.domain != old.domain {
         "has another domain, so today's requests are no longer limited or billed"
@@ -122,8 +127,8 @@ fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
 }
 
 /// The money at stake if a policy stops counting usage, or keeps it for less time. `kept` is the policy's
-/// next version, if any, and one of the `added` policies may replace it. The caller reports it only if the
-/// policy has rows of usage.
+/// next version, if any. One of the `added` policies may replace it. The caller reports this only if the
+/// policy has usage rows.
 fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<MoneyState> {
     let keep = old.keeps_usage?;
     let counts_the_same = |new: &&Policy| new.keeps_usage.is_some() && is_replaced_by(old, new);
@@ -155,8 +160,8 @@ fn narrows(old: &Policy, new: &Policy) -> bool {
     new.matches.iter().any(|new| !old.matches.iter().any(|old| covers(new, old)))
 }
 
-/// The money at stake if new credit is named in no quota's `then`, and so is charged on top of a quota for
-/// the same requests.
+/// The money at stake if a new `credit` policy would charge requests that a quota charges too. That happens
+/// if no quota names the credit in its `then`.
 fn credit_beside_quota(
     snapshot: &CustomerSnapshot,
     credit: &Policy,
@@ -188,7 +193,8 @@ fn is_replaced_by(old: &Policy, new: &Policy) -> bool {
     sells(old) == sells(new) && old.customer_key() == new.customer_key()
 }
 
-/// The money at stake if credit loses its balances: it gets the fresh buckets of `new`, or is removed.
+/// The money at stake if a prepaid credit policy loses its balances, because it gets the fresh buckets of
+/// `new` or is removed.
 fn replaced_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) -> Vec<MoneyState> {
     let sample = &cohorts.sample(&[old, new.unwrap_or(old)], TopUps::Count);
     let (before, after) = (cohorts.balances(sample, old), new.map(|new| cohorts.balances(sample, new)));
@@ -222,7 +228,8 @@ fn replaced_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<Mone
     voided.into_iter().chain(again).collect()
 }
 
-/// The top-ups that the balances have `before` the change and lack `after` it.
+/// The money at stake if customers lose top-ups: those that their balances have `before` the change and lack
+/// `after` it.
 fn lost_top_ups(
     sample: &CohortSample,
     before: &Balances,
@@ -284,8 +291,8 @@ fn changed_conditions(
     Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
-/// The money at stake if a limit is lowered, which applies at once. Only registered customers count, since
-/// only they can have paid.
+/// The money at stake if a limit is lowered, which takes effect at once. Only registered customers count,
+/// since only they can have paid.
 fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (customer_map, offered, kept) =
         (&cohorts.snapshot.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
@@ -315,7 +322,8 @@ fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mo
     })
 }
 
-/// What the customers whose quota is `lowered` lose of their running windows.
+/// The tokens that the customers in `lowered` can no longer spend in their current windows, because their
+/// quota is lowered.
 fn voided_quota(
     cohorts: &Cohorts<'_>,
     (old, new): (&Policy, &Policy),
@@ -331,6 +339,7 @@ fn voided_quota(
     })
 }
 
+/// An item of the money at stake whose amount is unknown.
 fn without_amount(policy: &Policy, effect: &str, customers: u64, text: String) -> MoneyState {
     let (policy, effect) = (policy.name.to_string(), effect.to_owned());
     MoneyState { policy, effect, amount: 0, customers, exact: false, text }
@@ -413,7 +422,8 @@ impl Cohorts<'_> {
         self.snapshot.balances_in(&self.buckets(sample, policy), policy)
     }
 
-    /// The policy's buckets of the customers in the `sample`, and all its buckets that have a row of usage.
+    /// The tokens used in the current window, for the policy's buckets of the customers in the `sample`, and
+    /// for all its buckets that have a usage row.
     fn buckets(&self, sample: &CohortSample, policy: &Policy) -> RunningBuckets {
         let CustomerSnapshot { customer_map, usage, redaction, now } = self.snapshot;
         let running = |id: CustomerId| customer_map.window_at(policy, id.mark(BucketId::default()), *now);
@@ -424,7 +434,7 @@ impl Cohorts<'_> {
         let unused = sample.customers.keys().filter_map(|id| Some((bucket_of(*id)?, 0)));
         let mut used = BTreeMap::from_iter(unused);
         for row in self.rows(policy).iter().filter_map(|bucket| usage.row(*bucket)) {
-            // The policy may have had other keys or windows.
+            // Skip usage rows from a time when the policy had other keys or windows.
             let keys = row.values.entries().map(|(key, _)| key);
             if keys.eq(policy.matches.iter().map(|rule| &*rule.key))
                 && running(CustomerId::in_bucket(row.bucket)) == Some(row.period.window)
@@ -446,7 +456,8 @@ impl Balances {
         self.of.get(&id).map_or(0, |balance| balance.left)
     }
 
-    /// The `amount` of each balance, and the number of customers that it stands for in the `sample`.
+    /// Applies `amount` to each balance. Pairs each result with the number of customers that the balance's
+    /// owner represents in the `sample`.
     fn amounts(
         &self,
         sample: &CohortSample,

@@ -1,4 +1,5 @@
-//! Warns when a changed policy can no longer apply the limits that some customers have of their own.
+//! Warns when a changed policy can no longer apply a customer's *own limit*: one that an operator has set for
+//! that customer in place of its plan's.
 
 use quorate_quota::customers::Customers;
 use quorate_quota::limit::Amount;
@@ -7,8 +8,8 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-/// One warning for each policy in `next` that cannot apply some customer's own limit. Reads all customers
-/// only if a policy accepts other amounts than it did `before`.
+/// One warning for each policy in `next` that cannot apply some customer's own limit. The customers are
+/// scanned only if a policy's kind of limit has changed, or its largest possible limit has shrunk.
 pub(super) fn warnings(
     customer_map: &Customers,
     before: &[Arc<Policy>],
@@ -23,7 +24,7 @@ pub(super) fn warnings(
     if narrowed.is_empty() {
         return Vec::new();
     }
-    // By policy: the number of customers, and one of them.
+    // By policy name: how many customers lose their own limit, and the name of one of them.
     let mut losers = BTreeMap::<&str, (usize, &str)>::new();
     for (_, customer) in customer_map.after(None) {
         for (policy, amount) in customer.terms.iter().flat_map(|terms| &*terms.limits) {
@@ -49,6 +50,7 @@ fn takes_other_amounts(old: &Policy, new: &Policy) -> bool {
         && (is_other_kind || new.limit.size_max(new.mode) < old.limit.size_max(old.mode))
 }
 
+/// Whether the policy can apply this `amount` as a customer's own limit.
 fn holds(policy: &Policy, amount: Amount) -> bool {
     policy.limit.resized(amount, policy.mode).is_some()
 }

@@ -1,4 +1,5 @@
-//! Replaces the policies through the log.
+//! Replaces the cluster's policies at an operator's request: checks the new ones, works out the warnings, and
+//! commits the change to the Raft log.
 
 use super::differences::Differences;
 use super::history::PoliciesInForce;
@@ -30,7 +31,7 @@ use tokio::time::Instant;
 
 /// How long a change of policies may take to be committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most items of the money at stake that a refusal names. A dry run lists all.
+/// The most effects on customers' money that the refusal of a policy change names. A dry run lists all.
 const MONEY_NAMED_MAX: usize = 5;
 const REFUSED: &str = "the cluster refused the policies: earlier changes wait for regions to acknowledge \
                        them, or it has not been founded; `quorate status` shows which regions are missing";
@@ -123,10 +124,10 @@ async fn try_apply(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolici
     }
 }
 
-/// Answers a request to apply the policies that this member already has `in_force`.
+/// Answers a request whose policies are identical to those already `in_force` on this daemon.
 ///
-/// The member may be cut off and have missed a change, so the log must confirm its version. The member
-/// proposes a change that expects an impossible version, and the refusal names the true one.
+/// This daemon may be cut off and have missed a change, so the Raft log must confirm its policy version. It
+/// proposes a probe: a change that expects an impossible version. The refusal names the true version.
 async fn leave_unchanged(
     admin: &Admin,
     in_force: &PoliciesInForce,
@@ -135,8 +136,8 @@ async fn leave_unchanged(
     let version = in_force.version;
     let answer = AppliedPolicies { version, dry_run, unchanged: true, ..AppliedPolicies::default() };
     if dry_run {
-        // A dry run answers with the next version even so, because clients subtract one from it for their
-        // `If-Match`.
+        // A dry run answers with the next version although nothing changes, because clients subtract one from
+        // it for their `If-Match`.
         return Ok(AppliedPolicies { version: version.saturating_add(1), ..answer });
     }
     // During an upgrade the probe must include the policies with plans: a leader of 0.7.0 refuses a change
@@ -185,8 +186,8 @@ fn check_stores(admin: &Admin, differences: &Differences<'_>) -> Result<(), Stri
     why.map_or(Ok(()), |why| Err(eviction::refusal(&policy, &why)))
 }
 
-/// What the pool would withhold of these policies' limits, and which changes of mode, reserve or weights
-/// would take effect in a later window.
+/// Predicts two effects of applying these `policies`: the tokens that the pool would withhold, and the
+/// changes of mode, reserve or weights that would wait for a later window.
 async fn preview(
     admin: &Admin,
     policies: Vec<Policy>,
@@ -217,8 +218,8 @@ async fn await_version(admin: &Admin, version: u64) {
     await_applied(|| admin.raft().pool().read().version() >= version).await;
 }
 
-/// The policies that the request asks for: those of its file, or for a rollback those of the earlier version
-/// that did not come from a gateway.
+/// The policies that the request asks for. They come from its file or, for a rollback, from the earlier
+/// version. A rollback leaves out the policies that came from a gateway.
 fn requested(
     in_force: &PoliciesInForce,
     change: &PolicyChange,

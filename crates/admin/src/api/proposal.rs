@@ -1,4 +1,4 @@
-//! Helpers for the admin operations that go through the log.
+//! Helpers for the admin operations that are proposed to the Raft log.
 
 use crate::Admin;
 use quorate_clock as clock;
@@ -11,8 +11,9 @@ use tokio::time::Instant;
 /// How long a change may take to be committed. With [`APPLIED_TIMEOUT`], this stays below the command line
 /// client's timeout of 10 s.
 pub const COMMIT_TIMEOUT: Duration = Duration::from_secs(7);
+/// How long a request waits for a committed change to take effect on this daemon.
 pub const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time between two checks of this member while waiting for a change.
+/// The pause between two checks of whether this daemon has applied a change.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const TOO_OLD: &str =
     "the cluster is too old for this: upgrade all regions, run `quorate upgrade finish`, and try again";
@@ -35,14 +36,15 @@ pub fn audit_note(admin: &Admin, by: String, reason: String) -> ChangeNote {
     ChangeNote { by, region: admin.config().region.to_string(), at: clock::wall(), reason, restores: None }
 }
 
-/// Refuses an operation that needs a higher feature level than the cluster has, as the leader would. A dry
-/// run needs this, since it proposes nothing.
+/// Refuses an operation that is too new for the cluster's feature level (its protocol version), as the Raft
+/// leader would. A dry run needs this check, since it proposes nothing.
 pub fn check_feature_level(admin: &Admin, op: &Op) -> Result<(), ApplyError> {
     let level = admin.raft().pool().read().cluster().feature_level().max(PEER_LEVEL_MIN);
     if op.level_to_propose() > level { Err(ApplyError::Refused(TOO_OLD.into())) } else { Ok(()) }
 }
 
-/// Runs slow `work` off the async runtime, which also runs the lease loop. Its error refuses the request.
+/// Runs slow `work` on a blocking thread, because the async runtime also renews the region's leases. An error
+/// from `work` refuses the request.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, ApplyError> {

@@ -1,4 +1,5 @@
-//! Lists and gives back what quotas withhold, and finishes an upgrade, at an operator's request.
+//! Lists and gives back withheld tokens, and finishes an upgrade, at an operator's request. A quota
+//! *withholds* tokens when it counts them as spent because a data loss or a change has left that in doubt.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied};
 use crate::Admin;
@@ -12,8 +13,8 @@ use quorate_server::admin::{ApplyError, GiveBackRequest};
 use quorate_server::state::{GivenBack, UpgradeStep, WithholdingState};
 use tokio::time::Instant;
 
-/// What each quota withholds. Leaves out a difference in a bucket whose usage is complete, since that is
-/// given back automatically.
+/// Lists the tokens that each quota withholds. Leaves out an unbalanced bucket whose usage proves the
+/// difference, since the cluster corrects that automatically.
 pub async fn withheld(admin: &Admin) -> Vec<WithholdingState> {
     let (_, all) = withheld_with_plans(admin);
     let is_unlisted = |id| all.iter().all(|(listed, _)| *listed != id);
@@ -89,7 +90,7 @@ pub async fn finish_upgrade(admin: &Admin, by: String) -> Result<UpgradeStep, Ap
             status.peers.iter().filter(move |peer| peer.feature_level.is_none_or(|level| level < least));
         Vec::from_iter(peers.map(|peer| &*peer.region))
     };
-    // While members of the previous release remain, finish the upgrade to that release instead.
+    // While daemons of the previous release remain, finish the upgrade to that release instead.
     let is_previous = !raft.pool().read().cluster().can_lease() && !below(FEATURE_LEVEL).is_empty();
     let level = if is_previous { PEER_LEVEL_MIN } else { FEATURE_LEVEL };
     let behind = below(level);

@@ -1,7 +1,7 @@
 //! Lists, adds and removes the cluster's regions, and changes their votes.
 //!
-//! Each step is one pool operation or one change of Raft's members. Steps are idempotent, so a client repeats
-//! its request until the change is complete.
+//! A change takes several steps. Each is one operation on the pool or one change of Raft's membership. Steps
+//! are idempotent, so a client repeats its request until the change is complete.
 
 use super::proposal::{COMMIT_TIMEOUT, apply_error, await_applied};
 use crate::Admin;
@@ -15,7 +15,7 @@ use quorate_server::admin::{ApplyError, RegionAction};
 use quorate_server::state::{RegionState, RegionStep, RegionsState};
 use tokio::time::Instant;
 
-/// The members, with the progress of any pending change.
+/// Lists the cluster's regions, with the progress of any pending change.
 pub fn list_regions(admin: &Admin) -> RegionsState {
     let status = admin.raft().status();
     let regions = members(admin).into_iter().filter_map(|member| {
@@ -38,7 +38,7 @@ pub fn list_regions(admin: &Admin) -> RegionsState {
     RegionsState { region: admin.config().region.to_string(), regions: regions.collect() }
 }
 
-/// Takes the next step of `action`.
+/// Carries out the next step of an `action` on the region with this `name`.
 pub async fn step_region(admin: &Admin, name: &str, action: RegionAction) -> Result<RegionStep, ApplyError> {
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     match action {
@@ -96,7 +96,7 @@ async fn add_region(
         return Err(ApplyError::Refused(format!("`{name}` is already a member, {is}; remove it first")));
     }
     if known.as_ref().is_none_or(|member| member.phase != MemberPhase::Active) {
-        // A region is at most one Raft member, so its previous incarnation must be removed first.
+        // A region has at most one Raft node, so its previous node must be removed first.
         if let Some(node) = admin.raft().status().members.iter().find(|m| m.region == peer.name) {
             return Err(ApplyError::Refused(format!(
                 "`{name}` is still a member as node {}; run `quorate region remove {name}` and let it finish first",
@@ -159,7 +159,7 @@ async fn commit(
     }
 }
 
-/// Converts the result of a Raft membership change.
+/// Converts the result of a Raft membership change into the admin API's answer.
 fn step_result(name: &str, node: u64, result: Result<(), MemberError>) -> Result<RegionStep, ApplyError> {
     let step = |waits_for: Option<String>| {
         Ok(RegionStep { region: name.into(), node, done: waits_for.is_none(), waits_for })
@@ -172,8 +172,8 @@ fn step_result(name: &str, node: u64, result: Result<(), MemberError>) -> Result
     }
 }
 
-/// Checks that a majority of the other voters is reachable, before the pool takes the member's share
-/// away.
+/// Checks that a majority of the other voters is reachable. Call this before the pool takes the removed
+/// region's share of the limits away.
 fn check_quorum_without(admin: &Admin, member: &Member) -> Result<(), ApplyError> {
     let status = admin.raft().status();
     let rest: Vec<&MemberStatus> =

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Commits the reset to the log. Each region updates its own store when it applies the entry.
+/// Commits a bucket's reset to the Raft log. Each region updates its own store when it applies the log entry.
 pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<BucketReset, ResetError> {
     let deadline = Instant::now() + COMMIT_TIMEOUT;
     let ResetRequest { policy, values, left, by, reason } = request;
@@ -68,7 +68,7 @@ pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<Bucket
         }
     };
     quorate_logging::info!(policy, %bucket, number, left, by, reason, "a bucket's reset was decided here");
-    // Acknowledging takes a few round trips. The answer lists the regions that take longer.
+    // The regions need a few round trips to acknowledge the reset. The answer lists those that take longer.
     await_applied(|| unacknowledged(admin, bucket, number).is_empty()).await;
     let waits_for = unacknowledged(admin, bucket, number);
     Ok(BucketReset {
@@ -83,7 +83,8 @@ pub async fn commit_reset(admin: &Admin, request: ResetRequest) -> Result<Bucket
     })
 }
 
-/// Whether the bucket is untouched: every region still has its share, and none has needed more or paused it.
+/// Whether the bucket is untouched: it is full in every region's store, has no ledger in the pool, and is not
+/// paused.
 fn is_unused(
     admin: &Admin,
     (id, bucket, start): (u32, BucketId, Option<Micros>),
@@ -98,8 +99,8 @@ fn is_unused(
         && serving.all(|member| held.get(&member.name).is_some_and(|holds| holds.level >= holds.cap))
 }
 
-/// The operation that creates a row of usage for a corrected bucket, if its policy keeps usage and the
-/// cluster supports that.
+/// The operation that creates a usage row for a bucket whose remaining tokens are being set. `None` unless
+/// the policy counts usage and the cluster's feature level allows the operation.
 fn usage_row(
     admin: &Admin,
     policy: &Policy,
@@ -118,8 +119,8 @@ fn usage_row(
     check_feature_level(admin, &op).is_ok().then_some(op)
 }
 
-/// The operation that opens the bucket's window in the pool, which must precede its correction. Only a quota
-/// whose allotments carry over from window to window needs it.
+/// The operation that opens the bucket's window in the pool, which must precede the reset. `None` unless the
+/// quota's allotments (the regions' leases) carry over from window to window.
 fn open_window(
     admin: &Admin,
     (id, policy): (u32, &Policy),
@@ -139,7 +140,8 @@ fn label(admin: &Admin, policy: &Policy, values: &[(String, String)]) -> String 
     pairs.collect::<Vec<_>>().join(", ").replace(char::is_control, " ")
 }
 
-/// The tokens that each responding region has spent of a quota's bucket in its current epoch.
+/// The tokens that each responding region has spent of a quota's bucket, with the region's id and current
+/// epoch (the number under which it leases).
 pub(super) async fn spent_by_region(
     admin: &Admin,
     policy: &str,
@@ -149,8 +151,8 @@ pub(super) async fn spent_by_region(
     spending(&epochs, &read_in_all_regions(admin, policy, bucket).await)
 }
 
-/// The regions' current epochs. Read them before the stores, so that no spending is attributed to a later
-/// epoch.
+/// Each region's name, id and current epoch (the number under which it leases). Read them before the stores,
+/// so that no spending is attributed to a later epoch.
 fn epochs(admin: &Admin) -> Vec<(RegionName, RegionId, u64)> {
     let pool = admin.raft().pool();
     let pool = pool.read();
@@ -170,8 +172,8 @@ fn spending(
     spent.collect()
 }
 
-/// The regions that have not acknowledged a reset; all serving regions if this member has not applied it
-/// yet.
+/// The regions that have not acknowledged the bucket's reset with this `number`. All serving regions, if this
+/// daemon has not applied the reset yet.
 fn unacknowledged(admin: &Admin, bucket: BucketId, number: u64) -> Vec<String> {
     let pool = admin.raft().pool();
     let pool = pool.read();

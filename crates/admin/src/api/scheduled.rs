@@ -1,4 +1,4 @@
-//! A customer's scheduled changes, as JSON and in words.
+//! Describes the changes of a customer's plan or limits that are scheduled for a date, as JSON and in words.
 
 use super::customers::time_text;
 use quorate_config::customers::{settings_to_json, to_text};
@@ -6,7 +6,7 @@ use quorate_pool::NotedChanges;
 use quorate_quota::customers::{CustomerTerms, ScheduledChange, Setting};
 use quorate_server::state::{ScheduledState, UnitState, amount_text};
 
-/// Finds a policy's unit by its name.
+/// Looks up a policy's display unit by the policy's name.
 pub(super) type Units<'a> = &'a dyn Fn(&str) -> Option<UnitState>;
 
 /// The scheduled changes of a customer with these `terms`, as the admin API shows them.
@@ -45,6 +45,7 @@ pub(super) fn describe(change: &ScheduledChange, units: Units<'_>) -> String {
     Vec::from_iter([words(&change.settings, units)].into_iter().chain(times)).join(" ")
 }
 
+/// A customer's `settings` in words, such as `plan pro, suspended`.
 pub(super) fn words(settings: &[Setting], units: Units<'_>) -> String {
     let words = settings.iter().map(|setting| match setting {
         Setting::Plan(Some(plan)) => format!("plan {plan}"),

@@ -1,4 +1,5 @@
-//! Finds customers by a part of their name, and ranks them. Free users are known by their usage or denials.
+//! Finds customers by a part of their name, and ranks them. It also finds *free users*: unregistered tenants,
+//! which are known only by their usage or denials.
 
 use crate::denials::CustomerDenialTotal;
 use quorate_pool::{Usage, UsageRow};
@@ -23,17 +24,18 @@ pub(super) struct CustomerDirectory {
     pub now: Micros,
 }
 
+/// A customer or unregistered tenant that a search may match.
 struct Candidate<'a> {
     id: CustomerId,
     name: &'a str,
-    /// `None` for a free user.
+    /// The customer's plan and own limits. `None` for an unregistered tenant.
     terms: Option<&'a CustomerTerms>,
 }
 
-/// One running quota, and how full it is.
+/// How much a customer has used of one quota's current window.
 struct QuotaFill<'a> {
-    /// The sort key: whether the window ends, and the used fraction in millionths. Prepaid credit ranks last,
-    /// because its fraction is of all credit that was ever bought.
+    /// The sort key: whether the window ever ends, and then the used fraction in millionths. So prepaid
+    /// credit ranks last, because its fraction is of all credit that was ever bought.
     rank: (bool, u128),
     policy: &'a str,
     used: u64,
@@ -83,8 +85,8 @@ impl CustomerDirectory {
         self.customer_map.get(id).is_some_and(|known| known.terms.is_some())
     }
 
-    /// The name of a free user who was denied lately. A removed customer may still have an entry among the
-    /// customers.
+    /// The name of an unregistered tenant that was denied lately. If the denials lack the name, it is taken
+    /// from the record that a removed customer may still have.
     fn denied_name(&self, id: CustomerId) -> Option<&str> {
         let total = self.denied.get(&id.0).filter(|_| !self.is_registered(id))?;
         total.name.as_deref().or_else(|| Some(&self.customer_map.get(id)?.name))
@@ -95,9 +97,9 @@ impl CustomerDirectory {
         ids.filter_map(|id| Some(Candidate { id, name: self.denied_name(id)?, terms: None }))
     }
 
-    /// The free users that have rows of usage and are not listed already.
+    /// The unregistered tenants that have usage rows, except those that `denied_free_users` already lists.
     fn free_users(&self) -> impl Iterator<Item = Candidate<'_>> {
-        // A customer's rows are adjacent.
+        // One tenant's usage rows are adjacent, so remembering the last id avoids duplicates.
         let mut last = None;
         self.usage.rows(None, None).filter_map(move |row| {
             let id = Some(CustomerId::in_bucket(row.bucket)).filter(|id| last != Some(*id))?;
@@ -105,11 +107,12 @@ impl CustomerDirectory {
             let (_, name) = row.values.entries().find(|(of, _)| *of == key)?;
             last = Some(id);
             let is_listed = self.is_registered(id) || self.denied_name(id).is_some();
-            // A row from before its policy had this `customer_key` belongs to no customer.
+            // A usage row from before its policy had this `customer_key` belongs to no customer.
             (!is_listed && CustomerId::of(name) == id).then_some(Candidate { id, name, terms: None })
         })
     }
 
+    /// The quota of which the customer has used the largest fraction.
     fn fullest(&self, id: CustomerId) -> Option<QuotaFill<'_>> {
         let shares = self.usage.rows(Some(id), None).filter_map(|row| self.share(&row));
         shares.max_by_key(|share| share.rank)

@@ -1,4 +1,5 @@
-//! Sets cluster time back to the wall clocks, at an operator's request.
+//! Sets *cluster time*, the clock that all regions share for quota windows, back to the regions' wall clocks.
+//! An operator asks for this after wrong clocks have pushed it into the future.
 
 use super::customers::time_text;
 use super::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied, check_feature_level};
@@ -56,8 +57,9 @@ pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetB
     Ok(TimeSetBack { rows_marked: marked.await.unwrap_or_default(), ..answer })
 }
 
-/// The quotas that may be spent twice after the set-back, because the wrong time had already ended their
-/// running window. Where customers have anchors, any window may have ended.
+/// The quotas that may be spent twice once cluster time is set back, because the wrong time had already ended
+/// their current window. If customers have anchors (their own start dates for windows), any window may have
+/// ended.
 fn spendable_twice(pool: &Pool, wrong: &WrongTime) -> Vec<String> {
     let had_ended = |policy: &&Policy| {
         let has_anchors = policy.plans.is_some()

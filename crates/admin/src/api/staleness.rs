@@ -4,7 +4,8 @@ use crate::Admin;
 use crate::clocks::WallClocks;
 use quorate_logging::text::short_list;
 
-/// Why the usage may be stale. Empty while every region can report its usage to this one.
+/// The reasons why this region's usage figures may be stale. Empty while every region can report its usage to
+/// this one.
 pub(super) fn reasons(admin: &Admin) -> Vec<String> {
     let (status, mut why) = (admin.raft().status(), Vec::new());
     let region = &status.region;

@@ -1,4 +1,5 @@
-//! Selects the statements of prepaid credit from a copy of the pool's statements.
+//! Selects monthly statements of prepaid credit (opening balance, movements and closing balance) for the
+//! admin API. It works on a copy of the pool's data, and so holds no lock while it pages.
 
 use super::customers::{time_text, unknown};
 use crate::Admin;
@@ -14,6 +15,7 @@ use quorate_server::state::{CreditStatement, StatementPage, UnitState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// A query for statements, with copies of all that it reads from the pool.
 struct StatementSelection {
     query: StatementQuery,
     statements: CreditStatements,
@@ -21,11 +23,12 @@ struct StatementSelection {
     usage: Usage,
     /// The prepaid policies in force, by name. A statement may outlive its policy.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
-    /// The pool's own time, by which it assigns bookings to months.
+    /// The current cluster time, by which the pool assigns movements of credit to months.
     now: Micros,
 }
 
-/// Copies the statements that the `query` selects. The query must name its customer in the stored form.
+/// Copies the statements that the `query` selects. The query must give its customer's name as it is stored,
+/// which is a hash if the name is redacted.
 pub(super) fn scan(admin: &Admin, query: StatementQuery) -> Result<StatementScan, ApplyError> {
     let pool = admin.raft().pool();
     let pool = pool.read();

@@ -1,4 +1,5 @@
-//! A customer's top-ups and restarts. Each carries an id, and takes effect once for that id.
+//! Tops up a customer's bucket, or restarts the customer's billing windows from now. Each such request
+//! carries an id, and takes effect only once for that id.
 
 use super::customers::{commit, refused, time_text, unknown};
 use super::proposal::{APPLIED_TIMEOUT, COMMIT_TIMEOUT, audit_note, await_applied};
@@ -17,9 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The pause between two tries of a restart that must wait for the next second.
+/// The pause before a customer's restart is proposed again, after the pool has refused it as too soon.
 const RESTART_RETRY: Duration = Duration::from_millis(250);
-/// The warning for a negative top-up without a date, while the bucket also has credit that expires.
+/// The warning for a negative top-up without an expiry date, while the bucket also has credit that expires.
 const UNDATED_WARNING: &str =
     "this was taken from the credit without a date; to take back credit that expires, give its date";
 
@@ -83,7 +84,7 @@ fn in_unit(policy: &Policy, refusal: CustomerRefusal) -> ApplyError {
     }
 }
 
-/// A warning if nothing is known of this name, which may then be misspelt.
+/// A warning that this name may be misspelt, if it is not registered and has no usage.
 fn unknown_name_warning(admin: &Admin, name: &str) -> Option<String> {
     let is_known = known_names::is_customer(&admin.raft().pool().read(), CustomerId::of(name));
     let fix = "if the name is misspelt, take the top-up back with a negative amount and another id";

@@ -1,4 +1,7 @@
-//! Selects rows from a copy of the pool's usage.
+//! Answers the admin API's queries for usage, from a copy of the pool's usage table.
+//!
+//! A *row* of that table counts the tokens that one bucket has used in one window. A *gap* is a time for
+//! which a region may have lost usage. A *running* window is one that has not ended yet.
 
 mod gaps;
 mod range;
@@ -24,12 +27,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use sums::{BY_WINDOW, Grouping};
 
-/// The rows that an export encodes at a time.
+/// How many usage rows an export encodes at a time.
 const CHUNK_ROWS: usize = 10_000;
-/// The sums that an export encodes at a time. Each chunk may scan all rows, so it is larger than one of rows.
+/// How many sums of usage rows an export encodes at a time. Each chunk of sums may scan all rows, so this is
+/// larger than `CHUNK_ROWS`.
 const CHUNK_SUMS: usize = 50_000;
 
-/// A share of a limit, in hundredths of a percent.
+/// A fraction of a limit, such as the `80%` in `above=80%`, in hundredths of a percent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Threshold(u32);
 
@@ -47,7 +51,7 @@ impl Threshold {
     }
 }
 
-/// The buckets of the `rows`, grouped by policy and in the rows' order.
+/// The buckets of these usage `rows`, grouped by policy name and in the rows' order.
 pub(super) fn buckets_by_policy<'a>(
     rows: impl Iterator<Item = UsageRow<'a>>,
 ) -> BTreeMap<&'a str, Vec<BucketId>> {
@@ -65,12 +69,14 @@ pub(super) struct UsageSelection {
     former_terms: FormerTerms,
     set_backs: SetBacks,
     customer_map: Customers,
-    /// What resets and corrections have added to running windows.
+    /// The tokens that operators' resets and corrections have added to each bucket in its current window.
     corrected: BTreeMap<BucketId, i64>,
-    /// The selected policies in force, by name. Rows outlive their policy.
+    /// The selected policies in force, by name. A usage row's policy is missing here if it has been removed.
     policies: BTreeMap<Arc<str>, Arc<Policy>>,
     query: UsageQuery,
+    /// Selects only the rows that have used at least this fraction of their limit.
     above: Option<Threshold>,
+    /// Selects only the rows that have fewer than this many tokens left.
     left_below: Option<i64>,
     grouping: Option<Grouping>,
     rule: WindowRule,
@@ -78,6 +84,7 @@ pub(super) struct UsageSelection {
     /// The one customer that the query selects, if any. Only that customer's rows are then scanned.
     owner: Option<CustomerId>,
     now: Micros,
+    /// The reasons why the usage may lack the latest requests.
     stale: Vec<String>,
 }
 
@@ -169,15 +176,16 @@ impl UsageSelection {
         }
         self.grouping = self.extract_option(UsageQuery::SUM_BY, has_removed).as_deref().map(Grouping::parse);
         let mut keys = self.grouping.iter().flat_map(Grouping::keys);
-        // An old row may have a key that its policy has lost.
+        // Search the usage rows too: an old one may have a key that its policy no longer has.
         let Some(unknown) = keys.find(|key| !self.is_key(key, true)) else { return Ok(()) };
         let known = self.policies.values().flat_map(|policy| &policy.matches).map(|m| &*m.key);
         let hint = did_you_mean(unknown, &Vec::from_iter(BTreeSet::from_iter(known.chain([BY_WINDOW]))));
         Err(invalid(format!("sum_by: {} is no key of these policies; {hint}", excerpt(unknown))))
     }
 
-    /// Removes an option such as `above` from the query's values, and returns it. `names` are its two
-    /// spellings. A spelling that is also a policy's key stays among the values.
+    /// Removes an option such as `above` from the query's values, and returns its value. `names` are the
+    /// option's two spellings. A spelling that is also a policy's key is a filter, and stays among the
+    /// values.
     fn extract_option(&mut self, names: [&str; 2], has_removed: bool) -> Option<String> {
         let mut taken = None;
         for name in names {
@@ -189,7 +197,8 @@ impl UsageSelection {
         taken
     }
 
-    /// Whether a selected policy has this key, or, with `in_rows`, whether one of its rows has.
+    /// Whether a selected policy matches on the key `name`. With `in_rows`, the keys of the policies' usage
+    /// rows count too.
     fn is_key(&self, name: &str, in_rows: bool) -> bool {
         let mut rows = self.usage.rows(None, None).filter(|row| self.is_of_policy(row));
         self.policies.values().flat_map(|policy| &policy.matches).any(|m| &*m.key == name)
@@ -205,8 +214,8 @@ impl UsageSelection {
         self.query.from.or(self.query.to).is_none() || self.rule.selects(&self.query, period.window, zone())
     }
 
-    /// The query's time range, widened to the windows that it selects. The endless window of credit is left
-    /// out.
+    /// The query's time range, widened to cover the windows that it selects. The endless window of prepaid
+    /// credit is left out.
     fn span(&self) -> TimeRange {
         let (mut from, mut to) = (self.query.from, self.query.to);
         let is_asked = |period: &&UsagePeriod| {
@@ -223,8 +232,8 @@ impl UsageSelection {
         TimeRange { from, to }
     }
 
-    /// Whether the row passes the query's `above` and `left_below`. With either, an ended window passes only
-    /// if the query has a time range.
+    /// Whether the usage row passes the query's `above` and `left_below` filters. If either is set, a row
+    /// whose window has ended passes only if the query has a time range.
     fn is_near_limit(&self, row: &UsageRow<'_>) -> bool {
         if self.above.is_none() && self.left_below.is_none() {
             return true;
@@ -238,11 +247,12 @@ impl UsageSelection {
             && self.left_below.is_none_or(|amount| left < amount.into())
     }
 
+    /// The usage row's policy, if that is still in force and the row's window has not ended.
     fn running_policy(&self, row: &UsageRow<'_>) -> Option<&Arc<Policy>> {
         self.policies.get(&row.period.policy).filter(|_| self.now < row.period.window.end)
     }
 
-    /// The limit of the row's bucket. `None` for a meter.
+    /// The limit of the usage row's bucket. `None` for a policy that only meters usage.
     fn limit(&self, row: &UsageRow<'_>) -> Option<u64> {
         let limit = self.running_policy(row).and_then(|policy| {
             self.customer_map.limit(policy, row.bucket).as_ref().unwrap_or(&policy.limit).amount()
@@ -281,6 +291,7 @@ impl UsageSelection {
         )]))
     }
 
+    /// The one customer to which the query limits all selected policies, if there is one.
     fn only_owner(&self) -> Option<CustomerId> {
         let owner = |policy: &Arc<Policy>| {
             let key = policy.customer_key()?;
@@ -294,8 +305,8 @@ impl UsageSelection {
         self.usage.rows(self.owner, after).filter(|row| self.selects(row))
     }
 
-    /// Every row's bucket, with true if the row is selected, has a limit and is in its running window. Unlike
-    /// [`Self::rows`] this skips no row, so each step of the iterator takes bounded time.
+    /// The bucket of every usage row, with true if the row is selected, has a limit and is in its current
+    /// window. Unlike [`Self::rows`] this skips no row, so each step of the iterator takes bounded time.
     pub(super) fn running_buckets(&self, after: Option<BucketId>) -> impl Iterator<Item = (BucketId, bool)> {
         self.usage.rows(self.owner, after).map(|row| {
             let has_limit = self.running_policy(&row).is_some_and(|policy| policy.meter.is_none());
@@ -303,7 +314,7 @@ impl UsageSelection {
         })
     }
 
-    /// A bucket's row, and its customer.
+    /// A bucket's usage row in the admin API's form, and the name of its customer.
     pub(super) fn describe(&self, bucket: BucketId) -> Option<(UsageState, Option<String>)> {
         let row = self.state(&self.usage.row(bucket)?);
         let customer = row.values.get(self.customer_key(&row.policy)).cloned();
@@ -338,7 +349,8 @@ impl UsageSelection {
             && self.is_near_limit(row)
     }
 
-    /// The regions that have a gap in usage which affects the row.
+    /// The regions whose usage in this row may be wrong, because they have lost some or their clock was
+    /// wrong.
     fn regions_with_gaps(&self, row: &UsageRow<'_>) -> Vec<String> {
         let marking = self.gaps.marking(row, (self.query.from, self.query.to), self.now);
         let regions = marking.map(|gap| Arc::clone(&gap.region)).chain(self.usage.lost_in(row.period.window));

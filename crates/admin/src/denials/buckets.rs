@@ -1,8 +1,9 @@
-//! 14 days of denials by bucket, whatever its keys, with the peaks of the busiest buckets.
+//! Keeps 14 days of denied requests by bucket, whatever keys select the bucket. It also keeps the busiest
+//! buckets' *peaks*: the most tokens requested in one period of their limit.
 //!
-//! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and those that are
-//! not saved yet. A search reads the other hours from disk. A bucket's values may be secrets, so the files
-//! have them only masked.
+//! Each hour has a file, which is replaced whole. Memory holds only the last two hours, and any that are not
+//! saved yet. A search reads the other hours from disk. The request values that select a bucket may be
+//! secrets, so the files have them only in masked form.
 
 mod hour;
 mod peaks;
@@ -38,7 +39,7 @@ pub struct NewDenials {
     pub peaks: BTreeMap<PeakKey, Peak>,
 }
 
-/// A member's denials by bucket and its peaks, hour by hour, in memory and on disk.
+/// One daemon's denials by bucket and its buckets' peak demand, hour by hour, in memory and on disk.
 #[derive(Debug)]
 pub struct BucketArchive {
     folder: PathBuf,
@@ -64,8 +65,8 @@ impl BucketArchive {
         Self { folder, hours, unsaved, save_at, next_save_at: Instant::now(), pruned_in }
     }
 
-    /// Adds the `new_denials`, without the names that were lately `erased`: replicas may report their denials
-    /// late.
+    /// Adds the `new_denials`. Strips the names of recently `erased` customers, whose denials a replica may
+    /// report late.
     pub fn add(&mut self, new_denials: NewDenials, erased: &ErasedNames, now: Minute) {
         if new_denials.is_empty() {
             return;
@@ -113,7 +114,8 @@ impl BucketArchive {
         Ok(())
     }
 
-    /// Removes these `names` from memory and from every file. Their denials still count, under no name.
+    /// Removes these erased customers' `names` from memory and from every file. Their denials still count,
+    /// under no name.
     pub fn erase(&mut self, names: &ErasedNames) -> io::Result<()> {
         self.hours.values_mut().for_each(|hour| hour.erase(names));
         for number in Vec::from_iter(files::numbers(&self.folder)) {

@@ -1,4 +1,5 @@
-//! Drops the denials of erased customers, also of those that were erased while this member was down.
+//! Removes erased customers from the stored denials, including those that were erased while this daemon was
+//! down. An *erasure* is an operator's order to delete a customer's name and data. Erasures are numbered.
 
 use super::{
     FOLDER, lock, lock_buckets, minute, new_bucket_denials, new_counts, save, update, update_buckets,
@@ -14,17 +15,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
-/// The extension of the file, beside the denials' folder, that holds the number of the last erasure applied
-/// to them.
+/// The extension of the file that records the number of the last erasure applied to the denials. The file
+/// lies beside the denials' folder.
 const EXTENSION: &str = "erased";
-/// A replica normally sends its counts of denials to its member within this time.
+/// A replica normally sends its counts of denials to the region's main daemon within this time.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
-/// The longest time for which a replica keeps counts of denials that it cannot send to its member.
+/// The longest time for which a replica keeps counts of denials that it cannot send to the region's main
+/// daemon.
 const KEPT_BY_REPLICAS: Micros = Micros::seconds(2 * 3_600);
 
 #[derive(Default)]
 pub(super) struct Eraser {
-    /// The number of the last erasure that is done. `None` until it is read from the disk.
+    /// The number of the last erasure that has been applied to the denials. `None` until it is read from the
+    /// disk.
     done: Option<u64>,
 }
 
@@ -62,13 +65,13 @@ impl Eraser {
     }
 }
 
-/// The erasures that are so recent that replicas may still have counts for their names.
+/// The erasures that are so recent that replicas may still hold counts of denials for the erased names.
 pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &Erasure> {
     erasures.since(now.start() - KEPT_BY_REPLICAS)
 }
 
-/// Whether a recent erasure covers this name under all these keys. The files of denials may still have the
-/// name for a moment.
+/// Whether this customer was erased recently, under all these request `keys`. The files of denials may then
+/// still have its name for a moment.
 pub fn was_just_erased(admin: &Admin, customer: CustomerId, keys: &[Arc<str>]) -> bool {
     let now = minute(admin);
     recent(admin.raft().pool().read().erasures(), now)

@@ -1,8 +1,8 @@
-//! The history of denials on disk: a file for each hour, named by the hour's number.
+//! Stores the counts of denied requests on disk: one file for each hour, named by the hour's number.
 //!
 //! A file is a series of frames, which add up to the hour. A frame is a length, a CRC-32 and an encoded
-//! [`CustomerHour`]. Damage costs the rest of one file. Appends are not synced, because the log needs the
-//! disk more. The files of the denials by bucket have one frame each.
+//! [`CustomerHour`]. A damaged frame loses the rest of its file. Appends are not synced, because the Raft log
+//! needs the disk more. The files of the denials by bucket have one frame each.
 
 use super::history::{DenialHistory, HourFileChange, HourNumber};
 use super::hour::CustomerHour;
@@ -14,6 +14,7 @@ use std::path::Path;
 
 /// The extension of the files. A format that earlier releases cannot read needs another one.
 const EXTENSION: &str = "v1";
+/// The size of a frame's length and checksum.
 pub const HEAD_BYTES: usize = 8;
 /// The largest file that is read. A full hour is smaller.
 const FILE_BYTES_MAX: u64 = 32 << 20;
@@ -102,6 +103,7 @@ pub fn remove(folder: &Path, number: HourNumber) -> io::Result<()> {
     unless(ErrorKind::NotFound, fs::remove_file(folder.join(name(number))))
 }
 
+/// Turns an error of the `harmless` kind into success.
 fn unless(harmless: ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == harmless { Ok(()) } else { Err(error) })
 }
@@ -115,7 +117,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes(), &crc32fast::hash(body).to_le_bytes(), body].concat()
 }
 
-/// The first frame and what follows it, unless it is damaged.
+/// Splits `bytes` into the first frame's body and the rest. `None` if that frame is damaged.
 fn unframed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;

@@ -1,6 +1,8 @@
-//! 14 days of denials by customer, in bounded memory, and which of them are not saved yet.
+//! Keeps 14 days of denied requests by customer in bounded memory, and tracks which of them are not saved
+//! yet. A *count* is the requests of one customer that one policy denied for one reason. A *free user* is an
+//! unregistered tenant.
 //!
-//! The hours that the last 60 minutes touch are *open*: each of their minutes has its own limit on counts.
+//! The hours that overlap the last 60 minutes are *open*: each of their minutes has its own limit on counts.
 //! The older, *closed* hours share one limit. When they exceed it, the oldest hours first merge their
 //! minutes, and only then do the largest hours drop counts. So a flood of denials damages only the hours in
 //! which it lasts.
@@ -16,11 +18,14 @@ use std::ops::Range;
 const HOUR: i64 = MINUTES as i64;
 const DAY: i64 = 24 * HOUR;
 pub const KEPT_MINUTES: i64 = 14 * DAY;
-/// How far back the ranking of the most denied looks. Only the ranking needs the names of free users.
+/// How far back the ranking of the most denied customers looks. Free users' names are kept only this long,
+/// since only the ranking needs them.
 pub const RANKED_MINUTES: i64 = DAY;
-/// The most counts in all closed hours together: of customers, and of free users.
+/// The most counts in all closed hours together: first the limit for registered customers, then that for free
+/// users.
 const CLOSED_COUNTS_MAX: [usize; 2] = [1_000_000, 250_000];
-/// An open hour's file is replaced once it has grown by a quarter and this many bytes.
+/// New counts are appended to an open hour's file until it has grown by a quarter plus this many bytes. Then
+/// the file is rewritten.
 const APPEND_BYTES: usize = 256 << 10;
 /// The most disk space that the files take, as the manual promises.
 const DISK_BYTES_MAX: usize = 128 << 20;
@@ -48,9 +53,9 @@ pub struct DenialSpan(pub Minute, pub u32, pub u32, pub Reason, pub u64, #[serde
 /// One customer's totals, by which the most denied customers are ranked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerDenialTotal {
-    /// The denials by the name's own limits. One request may have several.
+    /// The number of denials by this customer's own limits. One request may be denied by several.
     pub denials: u64,
-    /// The name's requests that any limit has denied.
+    /// The number of this customer's requests that any limit has denied.
     pub requests: u64,
     /// A free user's name, if there was room for it.
     pub name: Option<Box<str>>,
@@ -59,9 +64,9 @@ pub struct CustomerDenialTotal {
 /// One customer's denials in one region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DenialSpans {
-    /// Newest first.
+    /// The counts of denied requests, newest first.
     pub counts: Vec<DenialSpan>,
-    /// True if counts may be missing, because they found no room or were in a damaged file.
+    /// True if counts may be missing, because they exceeded the capacity or were in a damaged file.
     pub is_incomplete: bool,
 }
 
@@ -73,6 +78,7 @@ pub enum HourFileChange {
     Remove,
 }
 
+/// One region's denied requests of the last 14 days, by hour and customer.
 #[derive(Debug, Default)]
 pub struct DenialHistory {
     hours: BTreeMap<HourNumber, KeptHour>,
@@ -81,10 +87,11 @@ pub struct DenialHistory {
     pruned_at: Option<Minute>,
 }
 
+/// One hour's denials in memory, with the state of its file.
 #[derive(Debug, Default)]
 struct KeptHour {
     hour: CustomerHour,
-    /// What was added since the file was last written.
+    /// The counts and names that were added since the file was last written.
     unsaved: CustomerHour,
     /// How many more bytes may be appended to the file. With 0, the next change replaces it.
     room: usize,
@@ -135,7 +142,8 @@ impl DenialHistory {
         }
     }
 
-    /// Drops the hours that are too old, and shrinks the closed hours to at most `rooms` counts.
+    /// Drops the hours that are too old, and shrinks the closed hours to the capacities in `rooms`: the most
+    /// counts of registered customers, and of free users.
     fn prune(&mut self, now: Minute, rooms: [usize; 2]) {
         let kept = self.hours.split_off(&hour_and_minute(now.plus(-KEPT_MINUTES)).0);
         self.changed.extend(std::mem::replace(&mut self.hours, kept).into_keys());
@@ -176,7 +184,7 @@ impl DenialHistory {
     pub fn erase(&mut self, is_erased: impl Fn(CustomerId) -> bool) {
         for (number, kept) in &mut self.hours {
             kept.unsaved.erase(&is_erased);
-            // What was appended to a file may have a name that the hour has dropped since.
+            // A file's appended frames may still have a name that the hour in memory has dropped since.
             if kept.hour.erase(&is_erased) || kept.has_appended_frames {
                 kept.room = 0;
                 self.changed.insert(*number);
@@ -223,7 +231,7 @@ impl DenialHistory {
         found
     }
 
-    /// The number of denials of each name in these minutes.
+    /// The totals of each customer and free user in these minutes, by customer id.
     pub fn totals(&self, within: &Range<Minute>) -> HashMap<u64, CustomerDenialTotal> {
         let mut totals = HashMap::<u64, CustomerDenialTotal>::new();
         for (_, wanted, hour) in self.hours_in(within) {
@@ -267,8 +275,8 @@ impl KeptHour {
 }
 
 impl DenialSpans {
-    /// Merges the counts by hour, and if need be by day, until there are at most `most`. Drops the oldest of
-    /// any excess.
+    /// Merges the counts by hour, and if need be by day, until there are at most `most`. If there are still
+    /// too many, drops the oldest.
     pub fn coarsened(mut self, most: usize) -> Self {
         for width in [HOUR, DAY] {
             if self.counts.len() <= most {
@@ -298,7 +306,7 @@ impl DenialSpans {
     }
 }
 
-/// The hour, and the minute within it.
+/// Splits a `minute` since the Unix epoch into its hour's number and the minute within that hour.
 pub fn hour_and_minute(minute: Minute) -> (HourNumber, u8) {
     (minute.0.div_euclid(HOUR), minute.0.rem_euclid(HOUR).try_into().unwrap_or(0))
 }

@@ -1,5 +1,5 @@
-//! One hour's denials by customer. Callers choose names freely, so free users have their own capacity, apart
-//! from registered customers.
+//! One hour's denied requests by customer. Callers can make up any number of names, so *free users*
+//! (unregistered tenants) have a capacity of their own, apart from that of registered customers.
 
 use quorate_limiter::denial_log::{Detail, Names};
 use quorate_quota::customers::CustomerId;
@@ -9,9 +9,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 pub const MINUTES: u8 = 60;
-/// The most counts that begin in one minute, of customers and of free users.
+/// The most [`HourCount`]s that begin in one minute: first the limit for registered customers, then that for
+/// free users.
 pub const MINUTE_COUNTS_MAX: [usize; 2] = [4_096, 2_048];
-/// The most names of free users in one hour. Beyond that, the half with the most denials stays.
+/// The most names of free users in one hour. Beyond that, only the half with the most denials is kept.
 pub const NAMES_MAX: usize = 1_024;
 
 /// The requests of one customer or free user that one policy denied for one reason. This is a stored format,
@@ -31,22 +32,23 @@ pub struct HourCount {
     pub detail: Detail,
 }
 
-/// The denials of the customers, or those of the free users. This is a stored format, so it must not change.
+/// One hour's counts of denials, either of all registered customers or of all free users. This is a stored
+/// format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CountGroup {
-    /// Sorted by [`HourCount::key`], which is unique.
+    /// The counts, sorted by [`HourCount::key`], which is unique.
     counts: Vec<HourCount>,
-    /// A bit for each minute of which counts are missing.
+    /// A bit mask of the hour's minutes for which counts are missing.
     lost: u64,
 }
 
 /// An hour's denials, or an addition to them. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerHour {
-    /// The denials of customers, and those of free users.
+    /// The denials of registered customers, and then those of free users.
     pub parts: [CountGroup; 2],
-    /// The lowest revision of the customers that was used to tell registered customers from free users in
-    /// this hour. A customer that has not changed since that revision has all its counts in the first group.
+    /// The lowest revision of the customer list that was used in this hour to tell registered customers from
+    /// free users. A customer that has not changed since that revision has all its counts in `parts[0]`.
     pub revision: Option<u64>,
     /// The names of free users. They are encoded separately, after the hour.
     #[serde(skip)]
@@ -126,7 +128,7 @@ impl CountGroup {
         });
     }
 
-    /// Merges the per-minute counts of each cause into one, which keeps every total.
+    /// Merges the per-minute counts of each customer, policy and reason into one. No total changes.
     pub fn merge_minutes(&mut self) {
         self.join(|count, later| count.cause() == later.cause());
         self.shrink();
@@ -146,6 +148,7 @@ impl CountGroup {
         self.counts.shrink_to_fit();
     }
 
+    /// Merges adjacent counts for which `are_one` is true.
     fn join(&mut self, are_one: impl Fn(&HourCount, &HourCount) -> bool) {
         self.counts.dedup_by(|later, count| are_one(count, later).then(|| count.absorb(later)).is_some());
     }

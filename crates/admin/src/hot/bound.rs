@@ -1,4 +1,5 @@
-//! The most that all regions together may admit of one bucket in a minute, net of refunds.
+//! Computes a bucket's *bound* for the metrics: the most tokens that all regions together may admit in a
+//! minute, net of refunds.
 
 use quorate_limiter::active::ActivePolicy;
 use quorate_quota::amount::Micros;
@@ -13,15 +14,15 @@ const MINUTE_S: i64 = 60;
 pub struct MinuteBound {
     /// A token bucket's burst at the last update.
     burst: f64,
-    /// The bursts from before the raises of the last minute. They add to the bound, since a raised bucket may
-    /// be full at once although its former burst was spent.
+    /// The sum of the bursts that the bucket had before each raise of its limit in the last minute. It adds
+    /// to the bound, since a raised bucket may be full at once although its former burst was spent.
     former_burst: f64,
     raised_at: Micros,
 }
 
 impl MinuteBound {
-    /// The bucket's bound in whole tokens. `None` without a limit, and for permits, which may be taken any
-    /// number of times.
+    /// The bucket's bound per minute, in whole tokens. `None` if there is no limit. Also `None` for a
+    /// concurrency limit, whose permits may be taken any number of times.
     pub fn update(
         &mut self,
         active: &ActivePolicy,
@@ -31,7 +32,7 @@ impl MinuteBound {
     ) -> Option<f64> {
         let policy = &*active.policy;
         let limit = customer_map.limit(policy, bucket).unwrap_or_else(|| policy.limit.clone());
-        // The weights move the overshoot between regions, but do not add to it.
+        // Equal weights will do: weights move the overshoot between regions, but do not add to it.
         let weights = vec![1; active.division.as_ref()?.shares.len()];
         let division = policy.layout(weights).divide(&limit, policy.scale)?;
         let at_once = (division.burst + division.overshoot()).0 as f64 / policy.scale.one().0 as f64;

@@ -1,4 +1,5 @@
-//! Each policy's decisions in the last minute. Waits are rare, so a shorter average would mostly show none.
+//! Counts each policy's decisions in the last minute, and how many of them waited for a lease. Waits are
+//! rare, so a shorter span would mostly show none.
 
 use quorate_limiter::meter::Decisions;
 use quorate_quota::amount::Micros;
@@ -8,7 +9,7 @@ const SPAN: Micros = Micros::seconds(60);
 
 #[derive(Debug, Default)]
 pub(super) struct RecentDecisions {
-    /// The time that all readings so far have covered.
+    /// The total time that all readings of the traffic meter have covered so far.
     elapsed: Micros,
     /// Each reading's decisions by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, HashMap<u32, Decisions>)>,

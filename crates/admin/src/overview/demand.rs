@@ -1,6 +1,8 @@
-//! The demand on this region's busiest buckets in the last five minutes. A dry run replays it.
+//! Records the tokens requested from this region's busiest buckets in the last five minutes. The dry run of a
+//! policy change replays them against the new limit. They come from the limiter's traffic *meter*, which is
+//! read every second.
 //!
-//! Only ids are kept here, and no values, so an erasure has nothing to remove.
+//! Only bucket ids are kept here, and no request values, so erasing a customer has nothing to remove.
 
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::meter::{BucketReading, MeterReading};
@@ -16,7 +18,7 @@ pub const KEPT_FOR: Micros = Micros::seconds(300);
 /// The most buckets that are tracked, since callers control their number. The meter bounds how many get a
 /// sample each second.
 const BUCKETS_MAX: usize = 1_024;
-/// The most samples in one answer. As JSON they fit a call between peers.
+/// The most samples in one region's answer. As JSON they fit in one call between peers.
 const ANSWER_SAMPLES_MAX: usize = 16_000;
 
 #[derive(Debug, Default)]
@@ -29,11 +31,12 @@ pub struct RecentDemand {
     version: u64,
 }
 
+/// One tenant's recent demand under one policy.
 #[derive(Debug)]
 struct DemandSeries {
     policy: Arc<str>,
     bucket: BucketId,
-    /// Oldest first.
+    /// The tokens requested during each reading of the meter, oldest first.
     samples: VecDeque<DemandSample>,
     remaining: Option<u64>,
 }
@@ -69,6 +72,7 @@ pub struct RegionDemand {
     pub buckets: Vec<BucketDemand>,
 }
 
+/// One tenant's recent demand under one policy, as a region sends it to its peers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct BucketDemand {
     pub policy: String,
@@ -78,14 +82,14 @@ pub struct BucketDemand {
     pub bucket: BucketId,
     /// The bucket's values, such as `tenant=42`. Empty once the meter has forgotten the bucket.
     pub label: String,
-    /// Oldest first.
+    /// The tokens requested during each reading of the meter, oldest first.
     pub samples: Vec<DemandSample>,
     /// The whole tokens remaining according to the last response, unless the policies have changed since.
     pub remaining: Option<u64>,
 }
 
 impl RecentDemand {
-    /// Adds a `reading` that covers the `span` since the last one.
+    /// Adds a `reading` of the meter, which covers the `span` since the previous reading.
     pub fn add(&mut self, reading: &MeterReading, span: Micros, active: &ActivePolicies) {
         self.observed = (self.observed + span).min(KEPT_FOR);
         self.buckets.retain(|_, series| {
@@ -118,7 +122,8 @@ impl RecentDemand {
         }
     }
 
-    /// The busiest buckets of these `policies`. `labels` are by the buckets' ids in hex.
+    /// The recent demand on the busiest buckets of these `policies`. `labels` has the buckets' descriptions,
+    /// by their ids in hex.
     pub fn of(&self, policies: &[String], labels: &BTreeMap<String, String>) -> RegionDemand {
         let mut room = ANSWER_SAMPLES_MAX;
         let asked = self.busiest_first().filter(|(_, of)| policies.iter().any(|name| **name == *of.policy));
@@ -136,8 +141,8 @@ impl RecentDemand {
         RegionDemand { observed: self.observed, buckets: buckets.collect() }
     }
 
-    /// The buckets, the busiest first. They rank by their number of readings with requests before their
-    /// tokens, since two policies may count in different units.
+    /// The buckets, the busiest first. They rank by how many readings had requests, and only then by tokens,
+    /// since two policies may count in different units.
     fn busiest_first(&self) -> impl Iterator<Item = (&BucketId, &DemandSeries)> {
         let mut all = Vec::from_iter(&self.buckets);
         all.sort_by_cached_key(|(bucket, series)| {
@@ -148,8 +153,9 @@ impl RecentDemand {
     }
 }
 
-/// An id of the reading's tenant that is the same in all windows. Each window of a quota has a bucket of its
-/// own, so there the id is a hash of the label, unless the label was truncated.
+/// An id for the tenant of a metered bucket that stays the same in all windows. A quota has a new bucket for
+/// each window, so its tenant's id is a hash of the bucket's label. Otherwise, or if the label was truncated,
+/// it is the bucket's id.
 pub fn tenant_of(policy: &Policy, read: &BucketReading) -> BucketId {
     if policy.window_period().is_none() || read.label.contains('…') {
         return read.bucket;

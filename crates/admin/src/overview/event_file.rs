@@ -1,4 +1,4 @@
-//! Keeps the event journal in the data folder, so that it survives restarts.
+//! Saves the journal of cluster events that operators see in the data folder, so that it survives restarts.
 
 use super::journal::EventLog;
 use quorate_os::durable;
@@ -10,7 +10,8 @@ const NAME: &str = "events.json";
 /// The largest file that is read. A full journal is far smaller.
 const BYTES_MAX: u64 = 16 * 1_024 * 1_024;
 
-/// The saved journal, or an empty one: a daemon must start without its events.
+/// Loads the saved journal. Returns an empty one if the file is unreadable: a daemon must start even without
+/// its events.
 pub fn load(data_dir: &Path) -> EventLog {
     let path = data_dir.join(NAME);
     let read = File::open(&path)

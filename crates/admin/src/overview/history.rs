@@ -3,7 +3,7 @@
 use quorate_server::state::{HistoriesState, HistoryState, RateState, SeriesState};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Samples per step. Samples are a second apart.
+/// How many traffic samples are averaged into one step of the history. Samples are a second apart.
 const STEP_SAMPLES: u32 = 3;
 const STEP_MS: u64 = 3_000;
 const STEPS_MAX: usize = 100;
@@ -15,7 +15,7 @@ const POLICIES_SHOWN: usize = 16;
 /// Traffic by policy and region; `None` for a region without a fresh report.
 pub type TrafficSample<'s> = BTreeMap<&'s str, BTreeMap<&'s str, Option<RateState>>>;
 
-/// Traffic, averaged per step.
+/// The recent traffic of the busiest policies, averaged over steps of three seconds.
 #[derive(Debug, Default)]
 pub struct TrafficHistory {
     policies: BTreeMap<String, PolicyTraffic>,
@@ -27,10 +27,11 @@ pub struct TrafficHistory {
 struct PolicyTraffic {
     /// The policy's traffic, by region.
     series: BTreeMap<String, TrafficSeries>,
-    /// The sum of all series, which ranks the policy.
+    /// The sum of the policy's traffic over all regions and steps, by which policies are ranked.
     total: u64,
 }
 
+/// One policy's rates of admitted and denied tokens in one region.
 #[derive(Debug, Default)]
 struct TrafficSeries {
     steps: VecDeque<Option<(u64, u64)>>,

@@ -1,4 +1,8 @@
-//! The event journal: the differences between successive observations of the cluster, as messages.
+//! The journal of cluster events that operators see. It compares each observation of the cluster with the
+//! previous one, and records the differences as messages.
+//!
+//! An *estimate* is a cost that a caller is charged in advance and should settle later. It *lapses* if the
+//! caller never does. The pool numbers each settlement or lapse as a *booking*.
 
 use quorate_quota::customers::CustomerId;
 use quorate_server::state::{Event, rfc3339};
@@ -6,30 +10,30 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub const EVENTS_MAX: usize = 256;
-/// The most events about lapsed estimates at a time, so that one crash leaves room for other events.
+/// The most events about lapsed estimates from one observation, so that one crashed caller leaves room for
+/// other events.
 const LAPSED_ESTIMATES_MAX: usize = 16;
 
-/// The most recent events.
+/// The most recent events, and how far the journal has followed each kind of change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventLog {
     events: VecDeque<Event>,
     last_id: u64,
-    /// The customers that each event about a lapsed estimate may concern, by event id. An erasure uses them
-    /// to drop the event.
+    /// For each event about a lapsed estimate, by event id: the customers that it may concern. Erasing one of
+    /// them drops the event.
     names: BTreeMap<u64, BTreeSet<CustomerId>>,
-    /// The newest policy version that has an event, so that replaying the log after a restart does not repeat
-    /// it.
+    /// The newest policy version that has an event, so that replaying the Raft log after a restart does not
+    /// repeat the event.
     pub seen_version: u64,
-    /// The number of the newest reset that has an event.
+    /// The number of the newest bucket reset that has an event.
     pub seen_reset: u64,
-    /// The newest revision of the customers that was logged. Their changes are only logged, and have no
-    /// events.
+    /// The newest revision of the customers whose change was written to the daemon's log output. Changes of
+    /// customers get no events.
     pub seen_customers: u64,
-    /// The number of the last erasure that has been applied to the events.
+    /// The number of the last customer erasure that has been applied to the events.
     pub seen_erasure: u64,
-    /// The number of the newest estimate that the pool had booked (settled or lapsed) at the last
-    /// observation.
+    /// The number of the last booking (an estimate's settlement or lapse) that the journal has seen.
     pub seen_booking: u64,
     /// The digest of the redaction settings at the last observation. A different one causes a warning.
     redaction: Option<u64>,
@@ -48,15 +52,15 @@ pub struct Observed {
     pub settled: bool,
     /// The number of invariant breaches so far.
     pub breaches: u64,
-    /// A message for each recorded change after [`EventLog::seen_version`], by version.
+    /// A message for each policy change after [`EventLog::seen_version`], by version.
     pub changes: BTreeMap<u64, String>,
-    /// A message for each reset after [`EventLog::seen_reset`], by reset number.
+    /// A message for each bucket reset after [`EventLog::seen_reset`], by reset number.
     pub resets: BTreeMap<u64, String>,
     /// A message for each change of customers after [`EventLog::seen_customers`], by revision.
     pub customers: BTreeMap<u64, String>,
     /// This region's estimates that have lapsed after [`EventLog::seen_booking`], by booking number.
     pub lapsed_estimates: BTreeMap<u64, LapsedEstimate>,
-    /// The number of the last booking of an estimate.
+    /// The number of the pool's last booking (an estimate's settlement or lapse).
     pub last_booking: u64,
     /// A digest of the settings for redacted values.
     pub redaction: u64,
@@ -69,8 +73,8 @@ pub struct Observed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LapsedEstimate {
     pub text: String,
-    /// The ids of all customers that the estimate may belong to, for an erasure, which cannot rely on the
-    /// shortened name in `text`. Empty if the customer is unknown.
+    /// The ids of all customers that the estimate may belong to. Erasing a customer needs them, since the
+    /// name in `text` may be shortened. Empty if the customer is unknown.
     pub names: BTreeSet<CustomerId>,
 }
 
@@ -146,8 +150,9 @@ impl EventLog {
         drafts.into_iter().map(|draft| self.add(draft, at_ms)).collect()
     }
 
-    /// Applies the erasures up to this `number`. Drops the events about lapsed estimates whose customer
-    /// `is_erased` or is unknown, and those about resets whose text `has_name`.
+    /// Applies the customer erasures up to this `number`. Drops each event about a lapsed estimate whose
+    /// customer `is_erased` or is unknown. Also drops each event about a reset for whose text `has_name` is
+    /// true.
     pub fn erase(
         &mut self,
         number: u64,

@@ -6,23 +6,23 @@ use quorate_server::state::RateState;
 use quorate_telemetry::metrics::Outcomes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// How far back denials are counted. It equals the span of the [decisions](super::decisions), beside which
-/// they are shown.
+/// How far back denials are counted. It equals the span of the [decision counts](super::decisions), beside
+/// which the denials are shown.
 const COUNTED_FOR: Micros = Micros::seconds(60);
 /// The share of denied requests is measured over this span, so that it soon follows the start and the end of
 /// a fault.
 const RECENT: Micros = Micros::seconds(10);
-/// After a partition, leases are back within this time.
+/// The time within which a region has its leases again after a partition has healed.
 const HEALED_AFTER: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
 pub(super) struct RecentOutcomes {
-    /// The time that all readings so far have covered.
+    /// The total time that all readings of the traffic meter have covered so far.
     elapsed: Micros,
     /// Each reading's outcomes by policy id, with the value of `elapsed` at its end. Oldest first.
     readings: VecDeque<(Micros, Vec<(u32, Outcomes)>)>,
-    /// The region's [count of contacts](crate::status::region::contact_count) at the last reading. It grows
-    /// when a partition heals.
+    /// The region's [number of reachable peers and leader](crate::status::region::contact_count) at the last
+    /// reading. It grows when a partition heals.
     pub contact_count: Option<usize>,
     /// The value of `elapsed` when `contact_count` last grew.
     healed_at: Option<Micros>,
@@ -39,8 +39,8 @@ impl RecentOutcomes {
         self.readings.push_back((self.elapsed, counts));
     }
 
-    /// Writes the recent denials within the limit into `policies`, for each policy that has any. `name` finds
-    /// a policy's name by its id.
+    /// Writes into `policies` each policy's recent denials of requests that were within their limit. Skips
+    /// policies that had none. `name` finds a policy's name by its id.
     pub(super) fn fill(
         &self,
         policies: &mut BTreeMap<String, RateState>,

@@ -1,4 +1,5 @@
-//! Turns meter readings into this region's traffic report.
+//! Builds the traffic report that this region sends to its peers, from the readings of the limiter's traffic
+//! meter. A report calls a policy *complete* if it lists all of that policy's buckets that have traffic.
 
 use super::decisions::RecentDecisions;
 use super::outcomes::RecentOutcomes;
@@ -15,11 +16,11 @@ use std::collections::{BTreeMap, HashMap};
 pub const BUCKETS_MAX: usize = 32;
 /// The most policies in a report.
 const POLICIES_MAX: usize = 256;
-/// For how many reports a policy is left out of [`PeerReport::complete`] after it had traffic in a bucket
-/// that the report does not list.
+/// A policy stays out of [`PeerReport::complete`] for this many reports after it had traffic in a bucket that
+/// the report does not list.
 const INCOMPLETE_FOR: u32 = 60;
 
-/// Moving averages, in thousandths of a token per second.
+/// Moving averages of the traffic by policy and by bucket, in thousandths of a token per second.
 #[derive(Debug, Default)]
 pub struct SmoothedRates {
     policies: BTreeMap<String, RateState>,
@@ -28,7 +29,8 @@ pub struct SmoothedRates {
     incomplete: BTreeMap<String, u32>,
     decisions: RecentDecisions,
     outcomes: RecentOutcomes,
-    /// The member's counts of allowed and denied requests at the last report, and the region's rates.
+    /// This daemon's counts of allowed and denied requests at the last report, and the whole region's
+    /// smoothed request rates.
     requests: ([u64; 2], RateState),
 }
 
@@ -95,19 +97,20 @@ pub fn report(
 }
 
 impl SmoothedRates {
-    /// Adds each policy's outcomes during the `time` that the next report covers, with the region's [count of
-    /// contacts](crate::status::region::contact_count).
+    /// Adds each policy's request outcomes during the `time` that the next report covers. `contact_count` is
+    /// the region's [number of reachable peers and leader](crate::status::region::contact_count).
     pub fn add_outcomes(&mut self, counts: Vec<(u32, Outcomes)>, time: Micros, contact_count: usize) {
         self.outcomes.add(counts, time, contact_count);
     }
 
-    /// Whether the region's count of contacts has grown since its last report, as when a partition heals.
+    /// Whether the region reaches more peers, or a leader again, since its last report, as when a partition
+    /// heals.
     pub fn has_just_healed(&self, contact_count: usize) -> bool {
         self.outcomes.contact_count.is_some_and(|before| before < contact_count)
     }
 
-    /// The region's rates of allowed and denied requests. `totals` are the member's counts, `time` has passed
-    /// since the last call, and `replicas` has each replica's requests per second.
+    /// The region's rates of allowed and denied requests. `totals` are this daemon's own counts, `time` has
+    /// passed since the last call, and `replicas` has each replica's requests per second.
     pub fn requests(&mut self, totals: [u64; 2], time: Micros, replicas: &[[u64; 2]]) -> RequestRates {
         let (before, rates) = self.requests;
         let [admitted, denied] = [0, 1].map(|result| {
@@ -119,8 +122,8 @@ impl SmoothedRates {
         RequestRates { admitted: rates.admitted, denied: rates.denied }
     }
 
-    /// Smooths `measured` in place. Policies without new traffic stay in it until their average decays to
-    /// zero.
+    /// Replaces the `measured` rates of the policies with their moving averages. A policy without new traffic
+    /// stays listed until its average decays to zero.
     fn policies(&mut self, measured: &mut BTreeMap<String, RateState>) {
         for (name, before) in &self.policies {
             let now = measured.entry(name.clone()).or_default();

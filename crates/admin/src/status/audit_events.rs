@@ -1,4 +1,5 @@
-//! Describes the pool's recent changes of policies and customers, and its resets, for the event journal.
+//! Describes the recent changes of policies and customers, and the recent bucket resets, for the journal of
+//! events that operators see.
 
 use crate::overview::now_ms;
 use quorate_config::error::excerpt;
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 /// A message includes the time of the change only if the region notices it more than this late.
 const LATE_MS: u64 = 10_000;
 
-/// A message for each recorded change after this policy version.
+/// A message for each policy change after the version `seen`, by version.
 pub fn changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     let changes = pool.trail().changes().take_while(|change| change.version > seen);
     let described = changes.filter(|change| !change.note.by.is_empty()).map(|change| {
@@ -23,13 +24,13 @@ pub fn changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     described.collect()
 }
 
-/// A message for each reset after this reset number.
+/// A message for each bucket reset, give-back or order in the audit trail after the number `seen`, by number.
 pub fn resets_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     let noted = pool.trail().resets().filter(|(number, _)| *number > seen);
     noted.map(|(number, reset)| (number, describe(pool, reset))).collect()
 }
 
-/// A message for each change of customers after this revision.
+/// A message for each change of customers after the revision `seen`, by revision.
 pub fn customer_changes_after(pool: &Pool, seen: u64) -> BTreeMap<u64, String> {
     let describe = |CustomerEvent { revision, customer, count, change, note }: &CustomerEvent| {
         let done = match change {

@@ -1,5 +1,6 @@
-//! Reads each region's *drift* of some buckets, for an audit: the tokens by which a bucket in the store
-//! disagrees with the store's own count of usage.
+//! Reads each region's *drift* of some buckets, for an audit. The drift is the number of tokens by which a
+//! bucket in the region's store (Redis or memory) disagrees with that store's own count of usage. A *dataset*
+//! is a store's data since it was last empty.
 
 use super::bucket::{PEER_QUERY_TIMEOUT, ask_peers, parse_bucket_id};
 use crate::{Admin, StandbyControl, StandbyStore};
@@ -10,8 +11,8 @@ use quorate_usage::read_buckets;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets in one query. They fit a call between peers, and a store reads them well within its
-/// timeout.
+/// The most buckets in one query for drifts. They fit in one call between peers, and a store reads them well
+/// within its timeout.
 pub const BUCKETS_MAX: usize = 256;
 
 /// The answer to [`StatusQuery::Books`].
@@ -19,7 +20,7 @@ pub const BUCKETS_MAX: usize = 256;
 pub struct RegionDrifts {
     /// The region's name. A standby in charge answers under the name of the region that it stands in for.
     pub region: String,
-    /// The dataset that was read. `None` if the store has failed.
+    /// The id of the store's dataset that was read. `None` if the store has failed.
     pub data: Option<u64>,
     /// The drift of each bucket in the query's order, if the store can tell it.
     pub tokens: Vec<Option<i64>>,
@@ -68,7 +69,7 @@ async fn here(admin: &Admin, buckets: &[(u32, BucketId)]) -> Option<RegionDrifts
         (Some(_), None) => Some(Vec::new()),
         (None, _) => None,
     };
-    // If the session has changed meanwhile, the call may have been sent again and answered from a new
+    // If the store's session has changed meanwhile, the read may have been sent again and answered from a new
     // dataset.
     let is_same = store.session().borrow().session() == session;
     let data = session.filter(|_| read.is_some() && is_same).map(|session| session.dataset_id);

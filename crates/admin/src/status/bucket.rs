@@ -1,4 +1,5 @@
-//! Finds a bucket and reads it from the pool and from the regions' stores, without charging it.
+//! Finds a bucket and reads it for an operator, from the pool and from each region's store (Redis or memory).
+//! A store is read with a *take*, its call that charges buckets, at a cost of zero.
 
 use super::ledger::{PoolAtTime, ledger_state, window_state};
 use super::sharing;
@@ -22,8 +23,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 pub const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a read waits for this region to reach the asker's revision of the customers. It must leave time
-/// for the answer, which a peer gives up after a second.
+/// How long a bucket read waits for this region to reach the asking region's revision of the customers. It
+/// must leave time to answer, since the asking region gives up after a second.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(700);
 const REVISION_POLL: Duration = Duration::from_millis(5);
 
@@ -52,7 +53,8 @@ pub fn find_bucket(
     })
 }
 
-/// The bucket with this `name` in its running window, if it has windows and the cluster time is known.
+/// The id of a bucket in its current window, and that window. `name` is the bucket's id without a window. It
+/// is returned unchanged if the policy has no windows or cluster time is unknown.
 pub fn running_bucket(admin: &Admin, known: &ActivePolicy, name: BucketId) -> (BucketId, Option<Window>) {
     let window = admin.core().time().now().and_then(|now| admin.core().active().window_at(known, name, now));
     (window.and_then(|window| known.policy.window_bucket(name, window.start)).unwrap_or(name), window)
@@ -77,7 +79,8 @@ pub fn parse_bucket_id(hex: &str) -> Option<BucketId> {
     Some(id)
 }
 
-/// Combines a bucket's ledger with its state in each region's store.
+/// Describes one bucket for an operator: its ledger in the pool (who leases what), and its state in each
+/// region's store.
 pub async fn bucket_view(admin: &Admin, policy: &str, id: u32, bucket: BucketId) -> BucketView {
     let (mut held, tenants) =
         tokio::join!(read_in_all_regions(admin, policy, bucket), tenants_everywhere(admin, id, bucket));
@@ -93,7 +96,7 @@ pub async fn bucket_view(admin: &Admin, policy: &str, id: u32, bucket: BucketId)
     let counts_moving = window.is_some()
         && balance.is_some()
         && pool.policies().any(|view| view.id == id && !view.policy.has_standing_allotments());
-    // The total is unknown if any region does not answer.
+    // The tokens left in all regions together are unknown if any region does not answer.
     let mut left = Some(balance.as_ref().map_or(Tokens::ZERO, |balance| balance.level));
     let regions = present.map(|Member { id: region, name, .. }| {
         let capped = pool
@@ -103,7 +106,8 @@ pub async fn bucket_view(admin: &Admin, policy: &str, id: u32, bucket: BucketId)
         let share = capped.map_or_else(|| pool.reserve(id, bucket, region), |(_, share)| share);
         let shown = |tokens| pool.scale(id).shown(tokens);
         let stored = held.remove(&name).map(|stored| stored.shown(pool.scale(id)));
-        // What the pool has allotted and the store lacks is in transit, to the store or back.
+        // Tokens that the pool has leased to the region but that its store lacks are in transit, to the store
+        // or back.
         let moving = |stored: &PeerBucket| {
             let allotted = pool.allotment(bucket, region, pool.epoch(region).0).filter(|_| counts_moving);
             allotted.map_or(Tokens::ZERO, |allotted| shown(allotted + share.cap()) - Tokens(stored.cap))
@@ -129,7 +133,7 @@ pub async fn bucket_view(admin: &Admin, policy: &str, id: u32, bucket: BucketId)
     let regions: Vec<BucketRegion> = regions.collect();
     let slides_over = pool.policies().find(|view| view.id == id).and_then(|view| view.policy.slides_over());
     if let Some(usable) = pool.usable_slots(id, bucket, raft_time) {
-        // For a sliding limit, count the occupied tokens in the stores, which are more current than the
+        // For a sliding limit, count the tokens in use from the stores, which are more current than the
         // pool's forecasts.
         let occupied: Option<Tokens> =
             regions.iter().map(|of| Some(Tokens(of.cap?) - Tokens(of.level?))).sum();
@@ -248,7 +252,7 @@ pub async fn read_bucket(
     Some(PeerBucket { lost_overdraft: lost.filter(|lost| *lost > 0), ..held })
 }
 
-/// Reads the busiest buckets from the store in one call.
+/// Reads the busiest buckets of a traffic meter's `reading` from the store, in one call.
 pub async fn read_busiest(admin: &Admin, reading: &MeterReading) -> HashMap<BucketId, PeerBucket> {
     let active = admin.core().active();
     let busiest = reading.buckets.iter().take(BUCKETS_MAX.min(CHARGES_MAX));
@@ -274,7 +278,7 @@ pub async fn read_busiest(admin: &Admin, reading: &MeterReading) -> HashMap<Buck
     reads.run(admin).await.map(|(id, held)| (id, held.shown(scale(id).unwrap_or_default()))).collect()
 }
 
-/// A take that reads a bucket without changing its level.
+/// A call to the store that charges nothing, and so only reads the bucket.
 fn zero_cost_take(admin: &Admin, policy: &ActivePolicy, bucket: BucketId) -> Option<Take> {
     let take = if policy.period.is_some() {
         let window = bucket_window(admin, &admin.raft().pool().read(), policy.id, bucket)?;
@@ -292,11 +296,12 @@ fn zero_cost_take(admin: &Admin, policy: &ActivePolicy, bucket: BucketId) -> Opt
     policy.bound().is_some().then_some(take)
 }
 
-/// A batch of zero-cost takes.
+/// A batch of bucket reads, which is sent to the store as one call that charges nothing.
 #[derive(Default)]
 struct BucketReads {
     take: Take,
-    /// The policy and bucket of each charge, with the limit in micro-tokens if it is a counted limit.
+    /// The policy id and bucket of each read. The third field is the limit in micro-tokens if the store
+    /// counts the limit (`Charge::Count`), and otherwise 0.
     buckets: Vec<(u32, BucketId, i64)>,
 }
 

@@ -1,4 +1,4 @@
-//! Answers "who was limited, and why?" from the histories of all regions.
+//! Answers "who was limited, and why?" by searching the stored denials by bucket of all regions.
 
 use super::bucket::{ask_peers, checked_bucket_id, policy_id};
 use super::cluster::present;
@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 const BUSIEST_SHOWN: usize = 10;
 
-/// Searches this member's denials by bucket. `None` if they are locked for too long.
+/// Searches this daemon's denials by bucket. `None` if they are locked for too long.
 pub async fn here(admin: &Admin, selection: DenialSelection) -> Option<RegionBucketDenials> {
     denials::read_buckets(admin, move |archive| archive.search(&selection)).await
 }
@@ -39,7 +39,8 @@ pub async fn has_name_here(admin: &Admin, customer: CustomerId, keys: Vec<Arc<st
     denials::read_buckets(admin, move |archive| archive.has(&names)).await
 }
 
-/// Whether a region that answers has denials that name this customer under one of these `keys`.
+/// Whether any region that answers has stored denials that name this customer under one of these request
+/// `keys`.
 pub async fn has_name(admin: &Admin, customer: CustomerId, keys: Vec<Arc<str>>) -> bool {
     let query = StatusQuery::RecordsName { customer: customer.0, keys: keys.clone() };
     let (here, elsewhere) = tokio::join!(has_name_here(admin, customer, keys), ask_peers(admin, &query));
@@ -90,8 +91,8 @@ fn selection(admin: &Admin, query: &DenialQuery) -> Result<DenialSelection, Buck
     })
 }
 
-/// The hashes of every form in which a bucket may store an operator's `text`. The text is a value or a
-/// `key=value`, which policies may group or redact.
+/// The hashes of every form in which stored denials may have an operator's search `text`. The text is a value
+/// or a `key=value`, and policies may group or redact the value.
 fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> Vec<u64> {
     let hash = |value: &str| CustomerId::of(Values::shortened(value)).0;
     let mut forms = BTreeSet::from([hash(text)]);
@@ -107,8 +108,8 @@ fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> V
     forms.into_iter().collect()
 }
 
-/// The values of a `label`, for display. A masked value is shown in full if the policy names it, or a
-/// customer has it as its name.
+/// The values of a bucket's `label`, for display. A masked value is shown in full if it is written in the
+/// policy, or is a registered customer's name.
 fn shown(label: &RedactedValues, policy: u32, active: &ActivePolicies) -> Values {
     let rules = active.policy(policy).into_iter().flat_map(|active| &active.policy.matches);
     let written = Vec::from_iter(rules.filter_map(|rule| match &rule.value {
@@ -172,8 +173,8 @@ fn buckets(
     sums.into_iter().map(row).collect()
 }
 
-/// Compares the tenants' peaks with the current limits. Ignores peaks that were measured over a different
-/// period than the limit has now.
+/// The tenants whose peak demand came closest to their current limit, or exceeded it most. Ignores peaks that
+/// were measured over a different period than the limit has now.
 fn busiest(series: Vec<PeakSeries>, id: u32, active: &ActivePolicies) -> Vec<BucketPeak> {
     let Some(policy) = active.policy(id).map(|active| &*active.policy) else { return Vec::new() };
     let mut sums = BTreeMap::<_, (PeakSeries, u64)>::new();

@@ -22,7 +22,7 @@ const HOTTEST_MAX: usize = 64;
 /// `HOTTEST_PER_POLICY` hottest of its policy.
 const HOTTEST_SHOWN: usize = 24;
 const HOTTEST_PER_POLICY: usize = 3;
-/// The most ledgers that are summed per policy.
+/// The most buckets of one policy whose ledgers are added up for its totals.
 const LEDGERS_MAX: usize = 32;
 
 /// Fills in the regions, the traffic and the hottest buckets of `state`.
@@ -75,6 +75,7 @@ pub fn describe_cluster(
     state.hottest = hottest;
 }
 
+/// The limit that a bucket has through its customer, with its division among the regions.
 fn own_limit(pool: &Pool, view: &PolicyView<'_>, bucket: &str) -> Option<OwnLimit> {
     let bucket = parse_bucket_id(bucket)?;
     Some(OwnLimit {
@@ -84,7 +85,8 @@ fn own_limit(pool: &Pool, view: &PolicyView<'_>, bucket: &str) -> Option<OwnLimi
     })
 }
 
-/// Each serving region's `reserve` under a policy.
+/// Each serving region's reserve under a policy: the part of the limit that it may spend without asking.
+/// `reserve` looks it up for one region.
 pub fn shares(pool: &Pool, policy: u32, reserve: impl Fn(RegionId) -> Option<Share>) -> Vec<ShareState> {
     let share = |Member { id, name, .. }: Member| {
         let share = reserve(id)?;
@@ -115,7 +117,7 @@ fn region_views(
         let node = status.members.iter().find(|node| *node.region == *name);
         let peer = status.peers.iter().find(|peer| *peer.region == *name);
         let latest = overview.peer_reports.get(&name);
-        // Without a majority, the others may have another leader by now.
+        // If this region is cut off from the majority, the others may have another leader by now.
         let leads = status.leader.as_deref() == Some(name.as_str()) && !status.is_partitioned();
         let view = RegionView {
             me,
@@ -163,7 +165,7 @@ struct LatestReport<'s> {
     fresh: bool,
 }
 
-/// The members that are in the cluster or still leaving it.
+/// The regions and witnesses that are in the cluster, or still leaving it.
 pub fn present(pool: &Pool) -> impl Iterator<Item = Member> {
     pool.members().filter(|member| member.phase != MemberPhase::Removed)
 }

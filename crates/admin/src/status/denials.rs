@@ -1,4 +1,4 @@
-//! Gathers customers' denials from the histories of all regions.
+//! Gathers customers' denied requests from the stored counts of all regions.
 
 use super::bucket::ask_peers;
 use super::cluster::present;
@@ -18,20 +18,21 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
-/// The most counts in one region's answer. As JSON they fit a call between peers.
+/// The most counts of denials in one region's answer. As JSON they fit in one call between peers.
 const COUNTS_MAX: usize = 900;
 
-/// One region's answer about a customer.
+/// One region's answer to a query for one customer's denials.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RegionDenials<T> {
     /// The counts of denials, newest first.
     counts: Vec<T>,
     is_incomplete: bool,
-    /// The detail of each count, in the same order.
+    /// Further facts about each of the `counts`, such as the last cost, in the same order.
     details: Vec<Detail>,
 }
 
-/// A count of [`StatusQuery::Denials`]: the minute, the policy's id, the reason and the number of requests.
+/// One count in the answer to [`StatusQuery::Denials`]: the minute, the policy's id, the reason and the
+/// number of requests.
 type MinuteCount = (Minute, u32, Reason, u64);
 
 impl<T> RegionDenials<T> {
@@ -46,12 +47,13 @@ impl<T> RegionDenials<T> {
     }
 }
 
-/// The last `minutes`, the running minute, and the next one, which a replica's clock may have reached.
+/// The range of the last `minutes`. It includes the current minute and the next one, which a replica's clock
+/// may have reached.
 fn last_minutes(minutes: i64) -> Range<Minute> {
     Minute::now().plus(-minutes)..Minute::now().plus(2)
 }
 
-/// The minutes that the `range` touches and the history still keeps. Without a range, the last hour.
+/// The minutes of the `range` for which denials are still kept. Without a range, the last hour.
 pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     if range.is_open() {
         return last_minutes(60);

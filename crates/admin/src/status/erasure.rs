@@ -1,4 +1,5 @@
-//! Keeps erased names out of the events and the busiest buckets.
+//! Keeps the names of erased customers out of the status: out of its events, and its list of the busiest
+//! buckets.
 
 use super::bucket::parse_bucket_id;
 use super::state::describe;
@@ -9,7 +10,8 @@ use quorate_pool::ErasedNames;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 
-/// How long after an erasure its buckets are hidden. The meter forgets an idle bucket sooner.
+/// How long after a customer's erasure its buckets are hidden. The limiter's traffic meter forgets an idle
+/// bucket sooner than this.
 const METERED_FOR: Micros = Micros::seconds(300);
 
 /// Drops the events of customers that were erased since the last call, or while this member was down.
@@ -28,7 +30,8 @@ pub fn erase_events(admin: &Admin) {
     }
 }
 
-/// Whether this is the [event of a reset](super::audit_events::resets_after) of one of the `names`.
+/// Whether the `event` text [describes the reset](super::audit_events::resets_after) of a bucket that has one
+/// of the erased `names`.
 fn is_about(event: &str, names: &ErasedNames) -> bool {
     let Some((_, rest)) = event.split_once(": the bucket ") else { return false };
     rest.match_indices(" was ").any(|(end, _)| names.in_text(BucketId::default(), &rest[..end]))

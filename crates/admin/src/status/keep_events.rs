@@ -1,4 +1,5 @@
-//! Saves new events in the background, so that a slow or full disk delays no status.
+//! Saves the status page's new events to disk in the background, so that a slow or full disk delays no
+//! status.
 
 use crate::Admin;
 use crate::overview::event_file;

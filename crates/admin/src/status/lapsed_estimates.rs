@@ -1,4 +1,6 @@
-//! Describes the estimated costs that callers never settled, for the log and the event journal.
+//! Describes *lapsed estimates* for the daemon's log and the event journal. An estimate is a cost that a
+//! caller is charged in advance, and it lapses if the caller never settles it. The pool numbers each
+//! settlement or lapse as a *booking*.
 
 use crate::overview::journal::LapsedEstimate;
 use quorate_config::error::excerpt;
@@ -17,8 +19,8 @@ pub fn lapsed_after(pool: &Pool, region: &str, seen: u64) -> BTreeMap<u64, Lapse
         .collect()
 }
 
-/// The hashes of every value that may be the name of a booking's customer. A policy without a `customer_key`
-/// has the name only among a row's values.
+/// The hashes of every value that may be the name of the customer whose estimate this is. If the policy has
+/// no `customer_key`, the name is only among the values of the usage row.
 fn names(pool: &Pool, EstimateBooking { estimate, changes, .. }: &EstimateBooking) -> BTreeSet<CustomerId> {
     let owners = changes.iter().map(|change| CustomerId::in_bucket(change.name));
     let rows = changes.iter().filter_map(|change| pool.usage().row(change.payer.bucket));

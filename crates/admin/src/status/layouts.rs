@@ -1,10 +1,11 @@
-//! Describes for operators the changes of a quota's mode, reserve or weights that wait for a later window.
+//! Describes for operators the pending *layout changes*: changes of a quota's mode, reserve or weights, which
+//! take effect only in a later window.
 
 use crate::Admin;
 use quorate_pool::LayoutChange;
 use quorate_server::state::LayoutChangeState;
 
-/// The most waiting changes that `/v1/state` lists.
+/// The most pending layout changes that `/v1/state` lists.
 const SHOWN: usize = 20;
 
 pub fn layout_changes(admin: &Admin) -> Vec<LayoutChangeState> {

@@ -1,4 +1,5 @@
-//! Converts the pool's ledgers and lease records into admin types.
+//! Converts the pool's ledgers and leases into the admin API's types. A *ledger* records which region leases
+//! which part of one bucket's pool.
 
 use quorate_pool::{LeaseRecord, LedgerBalance, Pool, RegionId};
 use quorate_quota::amount::{Micros, Scale, Tokens};
@@ -7,9 +8,10 @@ use quorate_quota::calendar::Window;
 use quorate_quota::policy::RegionName;
 use quorate_server::state::{LeaseState, LeasedState, LedgerState, WindowState};
 
-/// The pool, with an estimate of the current Raft time, by which leases count as running or ended.
+/// The pool, with an estimate of the current Raft time. That time decides which leases have expired.
 pub struct PoolAtTime<'a> {
     pub pool: &'a Pool,
+    /// This daemon's region, where the caller needs that region's own leases.
     pub me: Option<RegionId>,
     pub raft_time: Micros,
 }
@@ -31,7 +33,7 @@ impl PoolAtTime<'_> {
         let (rate, mut burst) = record.offer();
         if record.is_allotment() {
             burst = record.unspent();
-            // An allotment lasts until its window ends.
+            // An allotment (the lease of a quota) lasts until its window ends.
             let window = self.pool.ledgers().window(bucket).unwrap_or_default();
             left = window.end - self.pool.cluster().time(self.raft_time).unwrap_or(window.start);
         }

@@ -1,4 +1,4 @@
-//! Observes the cluster for the event journal.
+//! Takes snapshots of the cluster's state, from whose differences the event journal makes its events.
 
 use super::audit_events::{changes_after, customer_changes_after, resets_after};
 use super::cluster::present;

@@ -1,4 +1,5 @@
-//! The task that refreshes the overview: it reads the meter, exchanges reports with peers and records events.
+//! The task that refreshes the cached status: it reads the limiter's traffic meter, exchanges status reports
+//! with the other regions, and records events.
 
 use super::books;
 use super::bucket::{parse_bucket_id, read_bucket, read_busiest};
@@ -30,10 +31,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 const JOURNAL_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval for reading the meter, fetching peers' reports and publishing to the feed.
+/// The interval for reading the traffic meter, fetching the peers' reports and updating open web consoles.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the overview up to date until `stopping`.
+/// Keeps the cached status up to date until `stopping`.
 pub async fn refresh_status(admin: Arc<Admin>, mut stopping: watch::Receiver<bool>) {
     let weak = Arc::downgrade(&admin);
     admin.raft().set_query_handler(Box::new(move |query| {
@@ -133,7 +134,8 @@ async fn answer_query(admin: &Admin, query: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Reads the meter, rebuilds this region's report and adds a sample to the history.
+/// Reads the traffic meter, rebuilds this region's report and adds a sample to the traffic history. `time`
+/// has passed since the last call.
 async fn measure(admin: &Admin, time: Micros) {
     let mut reading: MeterReading = admin.core().meter().read();
     update_hot_metrics(admin, &reading);
@@ -177,7 +179,7 @@ async fn measure(admin: &Admin, time: Micros) {
     history.add(&sample, &regions, now_ms());
 }
 
-/// Records new events and publishes them to the feed.
+/// Records new events and sends them to open web consoles.
 fn update_journal(admin: &Admin) {
     erase_events(admin);
     let observed = observe(admin);

@@ -1,4 +1,5 @@
-//! Shows which tenants use the limits with `yield` or `fair_by`, and which buckets are paused.
+//! Shows which tenants use the *shared* limits (those with `yield` or `fair_by`, which divide one bucket
+//! among tenants), and which buckets are paused.
 
 use super::bucket::running_bucket;
 use crate::Admin;
@@ -12,14 +13,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most tenants of a bucket or policy that a region names. It sums the others up by class.
+/// The most tenants of a bucket or policy that a region lists by name. The others are added up by class.
 const NAMED_MAX: usize = 10;
 /// The most policies that get metrics by tenant.
 const POLICIES_MAX: usize = 100;
-/// The label of the tenants that are not named.
+/// The metric label for the sum of the tenants that are not listed by name.
 const OTHERS: &str = "(others)";
 
-/// This region's tenants of one bucket.
+/// The busiest tenants of one shared bucket in this region.
 pub fn tenants_here(admin: &Admin, policy: u32, bucket: BucketId) -> Option<Vec<TenantState>> {
     let (active, shared) = (admin.core().active(), admin.core().shares().get(policy, &bucket)?);
     Some(busiest(admin, active.policy(policy)?.policy.floors()?, shared.rates(), NAMED_MAX))

@@ -23,7 +23,7 @@ const BUCKETS_SHOWN: usize = 200;
 const PLANS_SHOWN: usize = 8;
 /// The most events in `/v1/state`.
 const EVENTS_SHOWN: usize = 100;
-/// The most quotas that `/v1/state` names as withholding.
+/// The most quotas that `/v1/state` lists as having withheld tokens.
 const WITHHELD_SHOWN: usize = 20;
 
 pub fn describe(admin: &Admin) -> DaemonState {

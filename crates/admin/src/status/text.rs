@@ -7,7 +7,7 @@ use quorate_quota::guarantee::counted::CountedGuarantee;
 use quorate_quota::limit::{Limit, Period, Quota};
 use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, Policy};
 
-/// The most that all regions admit in a window of T seconds, as text.
+/// The policy's guarantee as text: the most that all regions together admit in any span of T seconds.
 pub fn guarantee_text(policy: &Policy) -> String {
     let policy = &policy.as_written();
     let has_floor = policy.mode == Mode::APPROXIMATE && policy.permits().is_none();
@@ -66,7 +66,7 @@ fn bound_text(policy: &Policy) -> String {
     }
 }
 
-/// The value's spelling in a policy file.
+/// The spelling of an `on_store_failure` value in a policy file.
 pub fn on_store_failure(failure: OnStoreFailure) -> &'static str {
     match failure {
         OnStoreFailure::Allow => "allow",
@@ -76,6 +76,7 @@ pub fn on_store_failure(failure: OnStoreFailure) -> &'static str {
     }
 }
 
+/// The admin API's word for a region's phase of membership.
 pub fn standing(standing: MemberPhase) -> &'static str {
     match standing {
         MemberPhase::Active => "in",

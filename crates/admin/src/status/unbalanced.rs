@@ -1,5 +1,5 @@
-//! Scans all rows of usage for buckets whose balance is not their limit less their usage, and sums them up by
-//! policy.
+//! Scans all usage rows for *unbalanced* buckets, whose balance differs from their limit less their usage.
+//! Sums the differences up by policy.
 
 use super::withheld::describe;
 use crate::Admin;
@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The rows that are read under one lock.
+/// How many usage rows are read each time the pool is locked.
 const ROWS_STEP: usize = 512;
-/// The longest scan. It leaves a request the time to commit a give-back.
+/// The longest time for a scan. It leaves the admin request enough time to commit a give-back of the missing
+/// tokens.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(4);
 
-/// What a scan has found, with each policy's id.
+/// The result of a scan: in `parts`, each policy's id and the sum of its unbalanced buckets.
 pub struct Unbalanced {
     pub parts: Vec<(u32, WithholdingState)>,
     /// The policies for which the scan has no result: it ran out of time before it found a difference in
@@ -24,7 +25,8 @@ pub struct Unbalanced {
     pub undecided: BTreeSet<u32>,
 }
 
-/// Scans the buckets of the `wanted` policies for differences, in the statements that `counts` accepts.
+/// Scans the `wanted` policies for unbalanced buckets. Only buckets whose statement (limit, usage and
+/// balance) passes `counts` are included.
 pub async fn find(
     admin: &Admin,
     wanted: impl Fn(u32) -> bool,

@@ -8,7 +8,7 @@ use quorate_quota::policy::Policy;
 use quorate_telemetry::metrics::UnmatchedKind;
 use std::collections::BTreeSet;
 
-/// The most kinds of unmatched request (a domain with a set of keys) that get a warning of their own.
+/// The most kinds of unmatched request that each get a warning. A kind is a domain with a set of keys.
 const KINDS_SHOWN: usize = 3;
 
 pub(super) fn warnings(admin: &Admin) -> Vec<String> {

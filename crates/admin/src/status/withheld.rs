@@ -1,4 +1,5 @@
-//! Describes the tokens that quotas withhold after a loss or a change, for the admin API and the metrics.
+//! Describes *withheld* tokens for the admin API and the metrics. A quota withholds tokens when it counts
+//! them as spent because a data loss or a change has left that in doubt.
 
 use crate::Admin;
 use quorate_pool::{PlanWithholding, Pool, WithheldBy, Withholding};
@@ -15,12 +16,14 @@ const NEVER: Micros = Micros::seconds(100 * 365 * 86_400);
 const BUSY_OBSTACLE: &str =
     "the cluster is noting a loss or giving back, which takes minutes for a million buckets";
 
-/// The version of the policies, and what each quota withholds, the largest part first.
+/// The version of the policies, and each quota's id with its withheld tokens. The largest fraction of a limit
+/// comes first.
 pub fn withheld(admin: &Admin) -> (u64, Vec<(u32, WithholdingState)>) {
     describe_all(admin, |_, _, _| BTreeMap::new())
 }
 
-/// Like `withheld`, with what each plan lacks. That is too slow for anything but an operator's request.
+/// Like `withheld`, but also with the tokens withheld from each plan. That is too slow for anything but an
+/// operator's request.
 pub fn withheld_with_plans(admin: &Admin) -> (u64, Vec<(u32, WithholdingState)>) {
     describe_all(admin, Pool::withheld_of_plans)
 }
@@ -115,7 +118,7 @@ pub(super) fn describe(
     }
 }
 
-/// Why this withheld part cannot be given back, if it cannot.
+/// Why an operator cannot give these withheld tokens back now. `None` if that is possible.
 fn obstacle(part: &Withholding) -> Option<&'static str> {
     let is_change = part.causes.contains(&WithheldBy::Change);
     (!part.can_be_given_back).then_some(if !part.can_ever_be_given_back {

@@ -6,11 +6,12 @@ use quorate_quota::verdict::Reason;
 use quorate_server::state::{DaemonState, LawfulDenials, RegionView};
 use std::collections::BTreeMap;
 
-/// A reason is reported only if it denies at least this percentage of a policy's requests that are within the
-/// limit.
+/// A reason for denials is reported only if it affects at least this percentage of a policy's requests that
+/// are within the limit.
 const PERCENT_MIN: u64 = 1;
 
-/// One entry for each reason in each region that answers.
+/// Describes the denials of requests within their limit: one item for each reason in each region that
+/// answers.
 pub(super) fn find(state: &DaemonState) -> Vec<LawfulDenials> {
     let mut found = BTreeMap::<_, Vec<(u64, &str)>>::new();
     for (policy, traffic) in &state.traffic {

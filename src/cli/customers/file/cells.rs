@@ -1,4 +1,5 @@
-//! Reads one cell as its author meant it, or refuses what could mean two things.
+//! Reads one CSV cell of a customer import as its author meant it, or refuses a cell that could mean two
+//! things.
 
 use quorate_config::error::excerpt;
 use quorate_config::spreadsheet::from_cell;
@@ -6,7 +7,7 @@ use quorate_config::spreadsheet::from_cell;
 /// Spreadsheets show numbers from this power of ten upwards in scientific notation, which drops digits.
 const ROUNDED_FROM_POWER: u8 = 11;
 
-/// Drops invisible characters at the ends, and the `="…"` with which exports protect leading zeros.
+/// Drops invisible characters at a cell's ends, and the `="…"` with which exports protect leading zeros.
 pub(super) fn unwrapped(cell: &str) -> &str {
     let is_padding = |c: char| c.is_whitespace() || is_invisible(c) || matches!(c, '\u{200c}' | '\u{200d}');
     let cell = cell.trim_matches(is_padding);
@@ -20,6 +21,7 @@ fn is_invisible(c: char) -> bool {
     matches!(c, '\u{ad}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
+/// Reads a customer's name. Refuses one that a spreadsheet or word processor has probably altered.
 pub(super) fn name(cell: &str) -> Result<&str, String> {
     let is_rounded = cell.split_once("E+").is_some_and(|(digits, power)| {
         digits.replace(',', ".").parse::<f64>().is_ok() && power.parse::<u8>().is_ok()
@@ -45,7 +47,7 @@ pub(super) fn name(cell: &str) -> Result<&str, String> {
             excerpt(cell)
         ));
     }
-    // An export of usage protects a name that looks like a formula with an apostrophe.
+    // Undo the apostrophe that an export of usage puts before a name that looks like a formula.
     Ok(from_cell(cell))
 }
 

@@ -1,4 +1,4 @@
-//! What each column of a CSV file holds: by its title, or as the flags say.
+//! Decides what each column of a CSV file of customers holds: by its title, or as the command line flags say.
 
 use quorate_config::error::{did_you_mean, excerpt};
 
@@ -32,7 +32,7 @@ pub(super) enum Column {
     /// A customer's own limit under this policy.
     Limit(String),
     Skipped,
-    /// A column without a title. Spreadsheets save empty columns that were once formatted.
+    /// A column without a title. Spreadsheets save empty columns if they were once formatted.
     Unnamed,
 }
 

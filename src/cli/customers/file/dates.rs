@@ -1,4 +1,5 @@
-//! Reads a cell with a date as people and spreadsheets write it, or refuses what could be two days.
+//! Reads a CSV cell with a date as people and spreadsheets write it. Refuses an ambiguous date, such as
+//! `3/4/2026`.
 
 use jiff::civil::Time;
 use quorate_config::error::excerpt;
@@ -46,7 +47,7 @@ pub(super) fn read(cell: &str) -> Result<String, String> {
     Ok(format!("{year}-{month:02}-{day:02}{}", time.map(|time| format!("T{time}")).unwrap_or_default()))
 }
 
-/// A year, month and day, or `None` if they could be in another order.
+/// A year, month and day, or `None` if their order in the text is ambiguous.
 type Day = Option<(u32, u32, u32)>;
 
 fn in_numbers(text: &str) -> Option<Day> {
@@ -91,7 +92,8 @@ fn time_of_day(text: &str) -> String {
     with_pm.map_or_else(|| format!("{zero}{joined}"), |time| time.to_string())
 }
 
-/// Seconds or milliseconds since 1970. A shorter number may be a date, or a spreadsheet's count of days.
+/// Parses seconds or milliseconds since 1970. A number of under nine digits is not accepted: it may be a
+/// date, or a spreadsheet's count of days.
 fn unix_time(cell: &str) -> Option<jiff::Timestamp> {
     let number = cell.parse::<u64>().ok()?.try_into().ok()?;
     match cell.len() {

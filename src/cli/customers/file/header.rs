@@ -1,4 +1,5 @@
-//! Finds the row of a CSV file that names its columns, below a title or a line that names the delimiter.
+//! Finds the header of a CSV file: the row that names its columns. A heading, or a line that names the
+//! delimiter, may come above it.
 
 use super::cells;
 use super::columns::Column;
@@ -6,7 +7,8 @@ use std::cmp::Reverse;
 
 /// The most lines above the header.
 const LINES_ABOVE_MAX: usize = 20;
-/// The most characters of a line that are examined. Split into cells, it takes far more memory.
+/// The most characters of one line that are examined. A line takes far more memory once it is split into
+/// cells.
 const LINE_CHARS_MAX: usize = 64 << 10;
 
 /// The text from its header on, and its delimiter. The lines above the header become empty, so that line

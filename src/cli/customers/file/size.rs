@@ -1,11 +1,12 @@
-//! Refuses a file that is too large before it is parsed, which takes several times its size in memory.
+//! Refuses a file of customers that is too large, before it is parsed. Parsing takes several times the file's
+//! size in memory.
 
 use anyhow::ensure;
 use quorate_pool::CUSTOMERS_MAX;
 
 /// The most lines that are not customers: a header, and a line that names the delimiter.
 const HEADERS_MAX: usize = 2;
-/// The copies of the file's text that parsing holds in memory.
+/// How many copies of the file's text the parser holds in memory.
 const TEXT_COPIES: usize = 4;
 /// The memory that parsing needs for each line, beside the text.
 const LINE_BYTES: usize = 300;
@@ -27,7 +28,7 @@ pub(in crate::cli::customers) fn check_size(bytes: &[u8]) -> anyhow::Result<()> 
             _ => has_text = true,
         }
     }
-    // A failed allocation later on would abort the process.
+    // Try to allocate the memory now, since a failed allocation later on would abort the process.
     let (needed, mut trial) = (bytes.len() * TEXT_COPIES + lines * LINE_BYTES, Vec::<u8>::new());
     let is_granted = trial.try_reserve_exact(needed).is_ok();
     std::hint::black_box(trial);

@@ -1,4 +1,5 @@
-//! Says whether the cluster will correct an unbalanced bucket by itself, and why or why not.
+//! Says whether the cluster will correct an unbalanced bucket by itself, and why or why not. A bucket is
+//! unbalanced if an audit finds that its balance differs from its limit less its usage.
 
 use crate::Admin;
 use quorate_pool::{KEEPS_BOOKS, Pool, Statement, WithheldBy};
@@ -8,18 +9,20 @@ use std::collections::BTreeMap;
 /// Why the cluster cannot correct a policy's unbalanced buckets now.
 #[derive(Clone, Copy, Debug)]
 enum AuditBlocker {
+    /// The operator has not run `quorate upgrade finish` yet.
     Upgrade,
+    /// Tokens are withheld after a restore from backup, and only an operator may give them back.
     Restore,
+    /// A data loss or a change is still being processed.
     Unsettled,
 }
 
-/// Caches each policy's blocker, so that the pool is asked only once about it.
+/// Caches each policy's `AuditBlocker` by policy id, so that it is looked up only once in the pool.
 #[derive(Debug, Default)]
 pub(super) struct BlockerCache(BTreeMap<u32, Option<AuditBlocker>>);
 
 impl BlockerCache {
-    /// Whether the difference in this statement will be corrected without an operator, and the reason in
-    /// words.
+    /// Whether the cluster will correct this unbalanced bucket without an operator, and the reason in words.
     pub(super) fn of(&mut self, admin: &Admin, found: &Statement) -> (bool, &'static str) {
         let known = self.0.entry(found.policy);
         match *known.or_insert_with(|| blocker_of(&admin.raft().pool().read(), found.policy)) {

@@ -1,5 +1,8 @@
-//! Compares the pool's statements of some buckets (limit, usage and balance) with what the regions' stores
-//! hold.
+//! Audits some buckets, by comparing the pool's figures with what each region's store (Redis or memory)
+//! holds.
+//!
+//! A *statement* is the pool's account of one bucket: its limit, usage and balance. A *drift* is the number
+//! of tokens by which a store's bucket disagrees with the same store's count of usage.
 
 use crate::Admin;
 use crate::status::books::{self, RegionDrifts};
@@ -21,26 +24,29 @@ pub(super) enum Omitted {
     Policy(Arc<str>),
 }
 
-/// What one reading of a bucket has found.
+/// The result of auditing one bucket once.
 #[derive(Debug)]
 pub(super) struct BucketCheck {
     policy: Arc<str>,
     pub bucket: BucketId,
-    /// `None` if the pool has no statement for the bucket, as for a shadow or `split` policy.
+    /// The figures that the audit found. `None` if the pool has no statement for the bucket, as for a shadow
+    /// or `split` policy.
     pub verdict: Option<AuditVerdict>,
     /// The regions and policies that could not be checked, each with the reason.
     pub omissions: Vec<(Omitted, &'static str)>,
 }
 
+/// The pool's statement of one bucket, with the drift that was found in the stores.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AuditVerdict {
     pub statement: Statement,
-    /// The tokens by which the stores' buckets disagree with the stores' own counts of usage, less the drift
-    /// that their regions have already reported to the pool.
+    /// The tokens by which the stores' buckets disagree with the stores' own counts of usage. Drift that the
+    /// regions have already reported to the pool is subtracted.
     drift: Tokens,
 }
 
 impl AuditVerdict {
+    /// The tokens by which the bucket is unbalanced in all. Zero if it is balanced.
     pub(super) fn difference(&self) -> Tokens {
         self.statement.difference + self.drift
     }
@@ -58,7 +64,8 @@ impl BucketCheck {
         self.verdict.map(|verdict| verdict.drift)
     }
 
-    /// Combines this reading with the `second`. A drift counts only if both have found it.
+    /// Combines this check of a bucket with the `second` one. A drift counts only if both have found the same
+    /// amount.
     pub(super) fn confirmed_by(&self, mut second: Self) -> Self {
         let is_new =
             |verdict: &&mut AuditVerdict| ![Some(Tokens::ZERO), self.drift()].contains(&Some(verdict.drift));
@@ -138,6 +145,7 @@ fn split_by_statement(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>,
     (asked, without)
 }
 
+/// Why the pool has no statement for this policy's buckets, in words.
 fn why_no_books(policy: &Policy) -> &'static str {
     match policy.mode {
         _ if policy.shadow => "a shadow policy keeps no books",
@@ -146,14 +154,14 @@ fn why_no_books(policy: &Policy) -> &'static str {
     }
 }
 
-/// The drifts that one region has reported, or why it has given no usable answer.
+/// The drift of each audited bucket in the region of this `member`, or why the region gave no usable answer.
 fn drifts_of<'a>(
     pool: &Pool,
     member: &Member,
     answers: &'a [RegionDrifts],
     peers: &[PeerStatus],
 ) -> Result<&'a [Option<i64>], &'static str> {
-    // A member that its standby has replaced may answer too.
+    // Two daemons may answer for one region: its standby, and the member that the standby has replaced.
     let mut own = answers.iter().filter(|answer| *answer.region == *member.name);
     let Some(best) = own.clone().find(|answer| answer.data.is_some()).or_else(|| own.next()) else {
         return Err(match peers.iter().find(|peer| peer.region == member.name) {

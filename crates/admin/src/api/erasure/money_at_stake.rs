@@ -1,11 +1,12 @@
-//! Works out what erasing a customer loses: unbilled usage, unspent credit and debts.
+//! Works out what erasing a customer loses: unbilled usage, unspent credit and debts. An operator must accept
+//! this *money at stake* before the erasure is made.
 
 use quorate_pool::{Pool, UsageRow};
 use quorate_quota::limit::Period;
 use quorate_server::state::{Balance, CustomerActivity, MoneyState, UnitState, amount_text};
 use std::collections::BTreeMap;
 
-/// What erasing a customer with these `rows` of usage and this `activity` puts at stake.
+/// The money that is lost by erasing a customer with these usage `rows` and the balances in this `activity`.
 pub(super) fn find(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivity) -> Vec<MoneyState> {
     let is_prepaid =
         |name: &str| pool.policies().any(|of| *of.policy.name == *name && of.policy.is_prepaid());
@@ -16,8 +17,8 @@ pub(super) fn find(pool: &Pool, rows: &[UsageRow<'_>], activity: &CustomerActivi
     unbilled(pool, rows).chain(balances.flatten()).collect()
 }
 
-/// The usage that may not be billed yet. Final rows count too, since nothing records which were billed.
-/// Credit does not count, because it was paid in advance.
+/// The usage that may not be billed yet, by policy. Usage rows that are final count too, since nothing
+/// records which were billed. Prepaid credit does not count, because it was paid in advance.
 fn unbilled(pool: &Pool, rows: &[UsageRow<'_>]) -> impl Iterator<Item = MoneyState> {
     let mut sums = BTreeMap::<(&str, bool), u64>::new();
     let ends = |row: &&UsageRow<'_>| row.period.window != Period::Never.window_at(row.period.window.start);
@@ -41,7 +42,7 @@ fn unbilled(pool: &Pool, rows: &[UsageRow<'_>]) -> impl Iterator<Item = MoneySta
 fn unspent(of: &Balance, is_prepaid: bool, is_registered: bool) -> Option<MoneyState> {
     let (amount, exact) = match (is_prepaid, is_registered) {
         (true, true) => (of.remaining.unwrap_or(of.limit), of.remaining.is_some()),
-        // A removed customer would get this back with its next registration.
+        // A removed customer would get its unspent credit back if it were registered again.
         (true, false) => (of.top_ups.saturating_sub(of.used.unwrap_or(0).max(0).unsigned_abs()), false),
         (false, _) => (of.top_ups.min(of.remaining.unwrap_or(u64::MAX)), of.remaining.is_some()),
     };

@@ -1,14 +1,15 @@
-//! Replays one tenant's recent demand against a limit.
+//! Replays one tenant's recent demand against a limit, to find out whether that limit would have denied it.
 //!
-//! A sample does not say when in its span the requests came. Each uncertainty is resolved in the tenant's
-//! favour, so a limit may deny more than this finds.
+//! A *sample* is the tokens requested during a short span, and does not say when in that span the requests
+//! came. Each uncertainty is resolved in the tenant's favour, so a limit may deny more than the replay finds.
 
 use crate::overview::demand::DemandSample;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, TokenBucket};
 
-/// A rate of demand is inferred only from at least this many samples, which span at least `PACE_TIME_MIN`.
+/// The fewest samples from which a tenant's request rate is inferred. They must also span at least
+/// `PACE_TIME_MIN`.
 const PACE_SAMPLES_MIN: usize = 3;
 const PACE_TIME_MIN: Micros = Micros::seconds(2);
 
@@ -21,7 +22,7 @@ pub enum ReplayOutcome {
 }
 
 /// Replays the `samples`, oldest first, against `limit`. `used` is what the tenant has used of a quota's
-/// running window, and `window` gives the fixed window at a given age.
+/// current window. `window` returns the fixed window that was current a given time ago.
 pub fn outcome(
     limit: &Limit,
     samples: &[DemandSample],

@@ -1,8 +1,9 @@
-//! Groups the customers that a policy treats alike, so that the money of a group is worked out once.
+//! Groups the customers that a policy treats alike, so that the money at stake in a policy change is worked
+//! out once for each group.
 //!
-//! A *cohort* is the customers with the same plan whose names the same policies match. One member stands for
-//! all, except those with a row of usage, a limit or a top-up of their own. So a change of many policies
-//! reads each customer and each row once, and not once for each policy.
+//! A *cohort* is the customers that have the same plan, and whose names the same policies match. One customer
+//! represents the whole cohort, except those with a usage row, a limit or a top-up of their own. So a change
+//! of many policies reads each customer and each usage row once, and not once for each policy.
 
 use super::{CustomerSnapshot, quota_of};
 use crate::api::usage::buckets_by_policy;
@@ -18,25 +19,26 @@ use std::sync::Arc;
 /// The cohorts of a set of customers. They are computed on first use.
 pub(super) struct Cohorts<'a> {
     pub(super) snapshot: &'a CustomerSnapshot,
-    /// The customers to group. `None` means all customers, and also the rows of free users.
+    /// The customers to group. `None` means all customers, and also the usage rows of unregistered tenants.
     only: Option<&'a [CustomerId]>,
     /// The patterns that the policies match a customer's name against.
     rules: BTreeSet<&'a ValueMatch>,
     index: OnceCell<Index<'a>>,
 }
 
+/// The cohorts, and the customers that differ from the rest of their cohort.
 #[derive(Default)]
 struct Index<'a> {
-    /// Each cohort's members, sorted.
+    /// The sorted ids of each cohort's customers.
     members: Vec<Vec<CustomerId>>,
-    /// Each customer's position in `members`.
+    /// Each customer's cohort, as an index into `members`.
     cohort_of: BTreeMap<CustomerId, usize>,
-    /// The buckets with a row of usage, by policy.
+    /// The buckets that have a usage row, by policy name.
     rows: BTreeMap<&'a str, Vec<BucketId>>,
     /// The customers that have a limit of their own, by policy.
     own_limits: BTreeMap<&'a str, Vec<CustomerId>>,
-    /// The sum of each bucket's top-ups, largest first. A bucket's id does not say which policy it belongs
-    /// to.
+    /// The sum of each bucket's top-ups with its customer, largest first. They are not grouped by policy,
+    /// since a bucket's id does not say which policy it belongs to.
     top_ups: Vec<(u64, CustomerId)>,
     /// The customers with a bucket whose quota a request has overridden.
     overridden: Vec<CustomerId>,
@@ -45,6 +47,7 @@ struct Index<'a> {
 /// Whether top-ups affect the calculation that a sample is drawn for.
 #[derive(Clone, Copy)]
 pub(super) enum TopUps {
+    /// Top-ups change the result, so each customer that has one is sampled individually.
     Count,
     /// The calculation compares the same buckets under two limits, and a top-up adds the same to both.
     CancelOut,
@@ -74,12 +77,12 @@ impl<'a> Cohorts<'a> {
         }
     }
 
-    /// The buckets that have a row of usage under a policy.
+    /// The policy's buckets that have a usage row.
     pub(super) fn rows(&self, policy: &Policy) -> &[BucketId] {
         self.index().rows.get(&*policy.name).map_or(&[], Vec::as_slice)
     }
 
-    /// One member of each cohort.
+    /// One customer of each cohort.
     pub(super) fn examples(&self) -> impl Iterator<Item = CustomerId> {
         self.index().members.iter().filter_map(|members| members.first().copied())
     }
@@ -108,8 +111,8 @@ impl<'a> Cohorts<'a> {
         CohortSample { customers }
     }
 
-    /// The customers that a representative of their cohort cannot stand for under this policy: those with
-    /// usage, top-ups, an override or a limit of their own.
+    /// The customers that must be sampled individually under this policy: those with usage, top-ups, an
+    /// overridden quota or a limit of their own.
     fn exceptions(&self, policy: &Policy, top_ups: TopUps) -> impl Iterator<Item = CustomerId> {
         let index = self.index();
         let harmless_sum = match top_ups {
@@ -164,7 +167,8 @@ impl<'a> Cohorts<'a> {
 }
 
 impl CohortSample {
-    /// How many customers the one with this `id` represents. A free user represents only itself.
+    /// How many customers the customer with this `id` represents. An unregistered tenant represents only
+    /// itself.
     pub(super) fn count(&self, id: CustomerId) -> u64 {
         self.customers.get(&id).copied().unwrap_or(1)
     }

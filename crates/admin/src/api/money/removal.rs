@@ -1,4 +1,5 @@
-//! What the removal of customers does to their money.
+//! Works out the money at stake in removing registered customers: the credit and quota that they lose, the
+//! usage that may go unbilled, and the suspensions that end.
 
 use super::cohorts::{Cohorts, TopUps};
 use super::{Balances, CustomerSnapshot, customers_text, is_sold, without_amount};
@@ -34,6 +35,7 @@ pub(in crate::api) fn of_removal(
     money_at_stake
 }
 
+/// The customers to remove, with the cluster's customers before (`snapshot`) and `after` their removal.
 struct Removal<'a> {
     snapshot: &'a CustomerSnapshot,
     after: CustomerSnapshot,
@@ -56,6 +58,7 @@ impl Removal<'_> {
         })
     }
 
+    /// The money at stake if the removed customers fall back to the lower limit of unregistered tenants.
     fn lowered(&self, policy: &Policy) -> Option<MoneyState> {
         let free = limit_of(None, policy).amount().filter(|_| !policy.is_prepaid())?;
         let has_more = |id| {
@@ -66,8 +69,8 @@ impl Removal<'_> {
         (count > 0).then(|| without_amount(policy, MoneyState::LOWERED, count, text))
     }
 
-    /// The usage that may go unbilled: its rows stay, but an export of registered customers would miss them.
-    /// For credit, only a debt is unpaid.
+    /// The removed customers' usage that may go unbilled. The usage rows stay, but an export of registered
+    /// customers would miss them. Of prepaid credit, only a debt counts as unpaid.
     fn usage(&self, policy: &Policy) -> Option<MoneyState> {
         let unpaid = |row: UsageRow<'_>| {
             row.used.max(0).unsigned_abs().saturating_sub(if policy.is_prepaid() { row.limit } else { 0 })

@@ -1,4 +1,5 @@
-//! Lists the gaps in usage, and closes those that only an operator can close.
+//! Lists the *gaps* in usage: the times for which a region may have lost counts. Also closes those that only
+//! an operator can close.
 
 use crate::Admin;
 use crate::api::customers::time_text;
@@ -11,7 +12,7 @@ use quorate_server::state::{GapsEnded, UsageGap};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
-/// How far back gaps are listed unless a query says.
+/// How far back gaps in usage are listed if the query has no `from`.
 const GAPS_WITHIN: Micros = Micros::seconds(90 * 86_400);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +25,7 @@ struct ListedGap {
 }
 
 /// The gaps in this `span` of time, sorted by their start. Overlapping gaps of the same region and policies
-/// are merged. `names` are those of all policies with usage.
+/// are merged. `names` has the name of every policy with usage.
 pub(super) fn list(
     (usage, gaps): (&Usage, &UsageGaps),
     names: &BTreeSet<String>,

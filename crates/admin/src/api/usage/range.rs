@@ -1,4 +1,4 @@
-//! Decides which windows a query's `from` and `to` select.
+//! Decides which quota windows the `from` and `to` of a query for usage select.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;

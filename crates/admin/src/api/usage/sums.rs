@@ -1,4 +1,5 @@
-//! Adds rows of usage up, by policy and by chosen keys.
+//! Adds up usage rows by policy and by the keys in a query's `sum_by`. A usage row counts the tokens that one
+//! bucket has used in one window.
 
 use crate::status::bucket::parse_bucket_id;
 use quorate_pool::UsageRow;
@@ -8,12 +9,12 @@ use quorate_server::state::UsageState;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// The name in `sum_by` that gives each window its own sum. As in CSV, a policy's key of that name is written
-/// with [`KEY_PREFIX`].
+/// The name in `sum_by` that gives each window its own sum. If a policy has a key with this name too, a query
+/// writes that key with [`KEY_PREFIX`], as CSV does.
 pub const BY_WINDOW: &str = "start";
 const KEY_PREFIX: &str = "values.";
 
-/// The keys that the rows of one sum have in common. They always share the policy too, since policies differ
+/// What usage rows are grouped by to make sums. They are always grouped by policy too, since policies differ
 /// in unit.
 #[derive(Debug)]
 pub struct Grouping {
@@ -21,11 +22,11 @@ pub struct Grouping {
     by_window: bool,
 }
 
-/// Identifies a sum, and gives the order of the sums across pages.
+/// Identifies one sum of usage rows, and orders the sums across pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cursor {
-    /// Set if each sum belongs to one customer. A customer's rows are adjacent, so a page need not read all
-    /// other rows.
+    /// The sum's customer, if the sums are by customer. A customer's usage rows are adjacent, so a page then
+    /// need not read all other rows.
     customer: Option<CustomerId>,
     hash: BucketId,
 }
@@ -43,7 +44,7 @@ impl Cursor {
         self.customer.map_or_else(|| self.hash.to_string(), |id| format!("{}-{:016x}", self.hash, id.0))
     }
 
-    /// The last bucket id before the rows of the cursor's customer.
+    /// The bucket id just before the first usage row of the cursor's customer.
     fn rows_after(self) -> Option<BucketId> {
         Some(CustomerId(self.customer?.0.checked_sub(1)?).mark(BucketId([u8::MAX; 16])))
     }
@@ -67,9 +68,9 @@ impl Grouping {
     /// The first `limit` sums that follow the cursor `after`, and the next cursor. `None` if `after` is
     /// invalid.
     ///
-    /// `rows` gives the rows that follow a bucket, and `customer_key` gives a policy's customer key. Only one
-    /// page is held in memory. The first page scans all rows, and so do later ones unless the sums are by
-    /// customer.
+    /// `rows` returns the usage rows that follow a bucket, and `customer_key` returns a policy's customer
+    /// key. Only one page is held in memory. The first page scans all rows, and so do later ones unless the
+    /// sums are by customer.
     pub fn page<'a, Rows: Iterator<Item = UsageRow<'a>>>(
         &self,
         rows: impl Fn(Option<BucketId>) -> Rows,
@@ -89,8 +90,8 @@ impl Grouping {
             if after.is_some_and(|after| id <= after) {
                 continue;
             }
-            // Once the page is full its highest id can only fall, so a sum that was skipped never enters it
-            // half counted.
+            // Skip sums beyond the full page. The page's highest id can only fall from now on, so a skipped
+            // sum never enters it later half counted.
             if let Some((last, _)) =
                 sums.last_key_value().filter(|(last, _)| sums.len() >= limit && **last < id)
             {
@@ -120,7 +121,7 @@ impl Grouping {
         self.keys.iter().any(|key| key == customer_key) && row.values.entries().any(owns)
     }
 
-    /// A hash of what the row shares with the other rows of its sum.
+    /// A hash of the usage row's policy and grouping values, which identifies its sum.
     fn hash(&self, row: &UsageRow<'_>) -> BucketId {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&if self.by_window { row.period.window.start.0 } else { 0 }.to_le_bytes());

@@ -1,5 +1,5 @@
-//! One hour's denials by bucket, and its peaks. Callers choose values freely, so its size is bounded, and a
-//! flood on one policy displaces only that policy's smallest counts.
+//! One hour's denials by bucket, and its buckets' peak demand. Callers can create any number of buckets, so
+//! the size is bounded. A flood on one policy displaces only that policy's smallest counts.
 
 use super::NewDenials;
 use super::peaks::{Peak, PeakKey};
@@ -9,9 +9,10 @@ use quorate_pool::ErasedNames;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The capacity of a file: about 1,400 addresses, and the peaks. The files of 14 days take at most 64 MiB.
+/// The capacity of one hour's file: the denials of about 1,400 IP addresses, and the peaks. The files of 14
+/// days take at most 64 MiB.
 const FILE_CAPACITY: HourCapacity = HourCapacity { denial_bytes: 96 << 10, peaks: 256 };
-/// The capacity of the running hour in memory. It is larger, since small counts may yet grow.
+/// The capacity of the current hour in memory. It is larger than a file's, since small counts may yet grow.
 const MEMORY_CAPACITY: HourCapacity = HourCapacity { denial_bytes: 1 << 20, peaks: 4_096 };
 
 #[derive(Clone, Copy)]
@@ -23,7 +24,7 @@ struct HourCapacity {
 /// One hour's denials by bucket, and its peaks. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketHour {
-    /// Each count with the first and the last minute of the hour that added to it.
+    /// Each count of denied requests, with the first and the last minute of the hour that added to it.
     pub denials: BTreeMap<BucketDenialCause, (CauseCount, [u8; 2])>,
     pub peaks: BTreeMap<PeakKey, Peak>,
     /// The hour's file could not be read, so counts may be missing.
@@ -35,7 +36,7 @@ impl BucketHour {
         Self { is_damaged: true, ..Self::default() }
     }
 
-    /// The `new_denials` of one `minute`.
+    /// An hour that has only the `new_denials`, dated to this `minute` of the hour.
     pub fn of(NewDenials { denials, peaks }: NewDenials, minute: u8) -> Self {
         let mut hour = Self { peaks, ..Self::default() };
         denials.into_iter().for_each(|(cause, count)| hour.count(cause, count, [minute; 2]));
@@ -55,6 +56,7 @@ impl BucketHour {
         }
     }
 
+    /// Shrinks the hour to the capacity of its file.
     pub fn fit_file(&mut self) {
         self.fit(FILE_CAPACITY);
     }
@@ -91,6 +93,7 @@ impl BucketHour {
         *minutes = [minutes[0].min(first), minutes[1].max(last)];
     }
 
+    /// The counts that still identify their bucket.
     fn named(&self) -> impl Iterator<Item = (BucketDenialCause, &CauseCount)> {
         self.denials
             .iter()
@@ -105,7 +108,8 @@ impl BucketHour {
         }
     }
 
-    /// Shrinks the hour to `room`, keeping the largest counts and peaks of each policy in turn.
+    /// Shrinks the hour to the capacity `room`. The policies take turns to keep their largest counts and
+    /// peaks.
     fn fit(&mut self, room: HourCapacity) {
         let mut counts =
             Vec::from_iter(self.named().map(|(cause, count)| (cause, count.requests, count.size())));

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 
 const HOUR: Period = Period::Calendar(Unit::Hour);
-/// The most entries in each map of [`Peaks`]. The limit is needed because callers control the number of
+/// The most buckets in each map of [`Peaks`]. The limit is needed because callers control the number of
 /// buckets.
 const ENTRIES_MAX: usize = 8_192;
 
@@ -35,8 +35,8 @@ pub struct Peak {
     pub bucket: BucketId,
     pub label: RedactedValues,
     pub per: Period,
-    /// The tokens requested: in the busiest period if periods are shorter than an hour, and otherwise during
-    /// this hour.
+    /// The tokens requested. If periods are shorter than an hour, this is the demand in the hour's busiest
+    /// period. Otherwise it is the demand during this hour.
     pub asked: Tokens,
     /// The whole tokens per period that the limit allowed at the time.
     pub limit: u64,
@@ -57,7 +57,8 @@ impl Peak {
     }
 }
 
-/// Finds peaks in the meter's readings, and holds them until they are moved to the archive.
+/// Finds peak demand in the readings of the limiter's traffic meter, and holds it until it is moved to the
+/// `BucketArchive`.
 #[derive(Debug, Default)]
 pub struct Peaks {
     /// For periods shorter than an hour: the tokens requested from each bucket in its running period, and
@@ -66,7 +67,8 @@ pub struct Peaks {
     new: BTreeMap<PeakKey, Peak>,
 }
 
-/// A bucket's period, and the whole tokens that it allows in each. Permits and prepaid credit have none.
+/// The period of a bucket's limit, and the whole tokens allowed in each period. `None` for a concurrency
+/// limit and for prepaid credit.
 pub fn allowance(policy: &Policy, customer_map: &Customers, bucket: BucketId) -> Option<(Period, u64)> {
     match customer_map.limit(policy, bucket).as_ref().unwrap_or(&policy.limit) {
         Limit::TokenBucket(limit) => Some((Period::Calendar(limit.per), limit.amount)),
@@ -94,7 +96,7 @@ fn is_short(per: Period) -> bool {
 }
 
 impl Peaks {
-    /// Adds a `reading` that covers the `span` until `now`.
+    /// Adds a `reading` of the traffic meter that covers the `span` until `now`.
     pub fn add(&mut self, reading: &MeterReading, span: Micros, active: &ActivePolicies, now: Micros) {
         self.running.retain(|_, (_, end)| now < *end);
         let customer_map = &active.customers.customer_map;
@@ -129,7 +131,8 @@ impl Peaks {
         now: Micros,
     ) -> Tokens {
         let (asked, length) = (read.admitted + read.denied, Micros::seconds(per.seconds()));
-        // Each window of a quota has a bucket of its own, whose last requests are read after its end.
+        // Each window of a quota has a bucket of its own. The meter reports that bucket's last requests after
+        // the window has ended.
         let has_windows = policy.period().is_some();
         if !has_windows && length <= span {
             return asked.mul_div(length.0, span.0);

@@ -1,4 +1,5 @@
-//! Searches the denials by bucket: adds up the hours of one region, and then the answers of all regions.
+//! Searches the archive of denials by bucket: adds up the hours of one region, and then the answers of all
+//! regions. A *peak* is the most tokens that a tenant requested in one period of its limit.
 
 use super::hour::BucketHour;
 use super::peaks::{Peak, PeakKey};
@@ -44,11 +45,11 @@ pub struct DeniedBucket {
     pub last: Minute,
 }
 
-/// The peaks of one tenant.
+/// One tenant's peak demand over time.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeakSeries {
     pub tenant: BucketId,
-    /// The newest peak. Only peaks with the same length of period count.
+    /// The newest peak. Earlier peaks count only if their period has the same length as this one's.
     pub latest: Peak,
     /// The tokens requested, by [`PeakKey::start`].
     asked: BTreeMap<i64, Tokens>,
