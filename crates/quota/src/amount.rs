@@ -148,10 +148,10 @@ impl Tokens {
     }
 }
 
-/// What the [`Tokens`] of a policy's buckets count.
+/// The unit of the [`Tokens`] in a policy's buckets: millionths of a token, or whole tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scale {
-    /// Millionths of a token, which refill needs.
+    /// Millionths of a token. A bucket that refills needs such fractions.
     #[default]
     Micro,
     /// Whole tokens, which lets a fixed-window quota reach [`QUOTA_MAX`].
@@ -170,6 +170,7 @@ impl Scale {
         Tokens(count.clamp(least, most).saturating_mul(self.one().0))
     }
 
+    /// One whole token in this scale.
     #[must_use]
     pub const fn one(self) -> Tokens {
         match self {

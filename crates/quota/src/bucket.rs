@@ -1,4 +1,6 @@
-//! A region's token bucket, which combines its reserve and its lease.
+//! One region's copy of a token bucket. It combines the region's *reserve*, the part of the limit that the
+//! region may always spend, with its lease from the pool. The *level* is the number of tokens in the bucket.
+//! The *store* is where the region keeps its buckets: Redis, or memory.
 //!
 //! While a lease is live, the bucket's rate and capacity are the sums of the reserve's and the lease's. When
 //! the lease ends, the level is clipped to the reserve's capacity. A larger capacity adds no tokens by

@@ -37,7 +37,8 @@ impl Window {
         self.end - self.start
     }
 
-    /// Whether the window lasts over a minute, so that callers budget by its remaining quota.
+    /// Whether the window lasts over a minute. Callers plan their spending by the remaining quota of such a
+    /// window.
     #[must_use]
     pub fn is_budget(self) -> bool {
         self.length() > SHORT_WINDOW_MAX
@@ -66,7 +67,8 @@ impl Period {
         Window { start: Micros::seconds(start), end: Micros::seconds(end) }
     }
 
-    /// Whether a customer's anchor moves its windows: those of calendar days and longer units.
+    /// Whether this period's windows begin at a customer's anchor (its billing date), if it has one. True for
+    /// calendar days and longer units.
     #[must_use]
     pub fn follows_anchors(self) -> bool {
         matches!(self, Self::Calendar(unit) if unit.seconds() >= DAY_S)

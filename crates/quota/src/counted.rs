@@ -1,8 +1,10 @@
-//! Counted limits: permits, and the sliding windows and logs of `split`.
+//! *Counted* limits: concurrency limits, and the sliding windows and sliding logs of `split` mode, in which
+//! each region has a fixed share.
 //!
-//! Instead of a refilling level, these limits record admissions and forget them one span later. A permit
-//! counts until it is released or expires. An [`Allowance`] is a region's share of the limit, and a
-//! [`CountState`] is the stored state of one bucket. Amounts are whole tokens, at most [`COUNT_MAX`].
+//! Instead of a refilling level, these limits record admissions and forget them one *span* (window length)
+//! later. A permit (concurrency slot) counts until it is released or expires. An [`Allowance`] is a region's
+//! share of the limit, and a [`CountState`] is the stored state of one bucket. Amounts are whole tokens, at
+//! most [`COUNT_MAX`].
 //!
 //! The Lua in `store/redis/` computes the same numbers, and a test compares the two.
 

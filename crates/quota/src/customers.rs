@@ -1,7 +1,11 @@
-//! Customers, and the limit and windows that each has under a policy.
+//! The table of registered customers, and the limit and quota windows that each has under a policy.
 //!
-//! The buckets of a policy with a `customer_key` end in their customer's id. So whoever has a bucket, in the
-//! limiter, the lease loop or the pool, finds its terms in the [`Customers`] without further messages.
+//! A customer's *terms* are what an operator has set for it: plan, own limits, anchor (billing date) and
+//! suspension. An *entry* is one customer's record in the table. An *adjustment* is a top-up or limit
+//! override of one bucket.
+//!
+//! Under a policy with a `customer_key`, each bucket id ends in the customer's id. So any code that has a
+//! bucket id can look the terms up in [`Customers`], without further messages.
 
 mod credits;
 #[cfg(test)]
@@ -63,43 +67,48 @@ impl CustomerId {
     }
 }
 
-/// One entry of the [`Customers`].
+/// One customer's record in the [`Customers`] table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Customer {
     pub name: Box<str>,
     /// The revision of the `Customers` at this customer's last change.
     pub revision: u64,
-    /// The customer's plan and own limits. `None` once the customer is removed: the entry then stays until
-    /// its windows follow the calendar again.
+    /// The customer's plan and own limits. `None` once the customer is removed. The record then stays until
+    /// the customer's quota windows follow the ordinary calendar again.
     pub terms: Option<CustomerTerms>,
+    /// For each policy, the transitional quota windows around a change of the customer's anchor (billing
+    /// date).
     bridges: Vec<Bridge>,
 }
 
 /// The limit override and top-ups of one bucket in one window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Adjustment {
-    /// The quota of the last limit override.
+    /// The quota that a request last set for this bucket with Envoy's limit override.
     pub quota: Option<u64>,
     /// The sum of the bucket's top-ups.
     pub added: u64,
 }
 
-/// All customers, and the buckets with an adjustment. Clones are cheap.
+/// The table of all customers, and of the buckets that have a top-up or limit override. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Customers {
     customers: SharedMap<CustomerId, Arc<Customer>>,
-    /// The key begins with the customer, so that [`Self::knows`] needs no scan.
+    /// The top-ups and limit overrides of buckets. The key begins with the customer's id, so that
+    /// [`Self::knows`] needs no scan.
     adjustments: SharedMap<(CustomerId, BucketId), Adjustment>,
     revision: u64,
-    /// The last changes, by their revision.
+    /// The table's most recent changes, by revision. Copies of the table catch up from them.
     journal: SharedMap<u64, EntryChange>,
-    /// The starting credits that customers keep. Empty below feature level 7. Whoever stores the customers
-    /// appends this separately, because the format of 0.3.0 lacks it.
+    /// The prepaid starting credits that customers keep after their plan's credit was lowered. Empty below
+    /// the cluster's feature level 7. The snapshot format of 0.3.0 lacks this field, so code that stores the
+    /// table appends it separately.
     #[serde(skip)]
     credits: KeptCredits,
 }
 
-/// The new state of one entry.
+/// One change to the customers table: the new state of a customer, of a bucket's adjustment, or of a kept
+/// credit. `None` is a removal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryChange {
     Customer(CustomerId, Option<Arc<Customer>>),
@@ -126,7 +135,7 @@ impl Customers {
         Self { credits, ..self }
     }
 
-    /// The number of entries.
+    /// The number of customer records, including those of removed customers that are still kept.
     #[must_use]
     pub fn size(&self) -> usize {
         self.customers.len()
@@ -137,13 +146,13 @@ impl Customers {
         self.customers.get(&id).map(|customer| &**customer)
     }
 
-    /// The entries with an id above `after`, or all entries for `None`, in the order of their ids.
+    /// The customers with an id above `after`, or all customers for `None`, in the order of their ids.
     pub fn after(&self, after: Option<CustomerId>) -> impl Iterator<Item = (CustomerId, &Customer)> {
         let rest = self.customers.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
         rest.map(|(id, customer)| (*id, &**customer))
     }
 
-    /// Adds or replaces an entry, under the next revision.
+    /// Adds or replaces a customer's record, under the table's next revision.
     pub fn put(&mut self, customer: Customer) {
         let customer = Customer { revision: self.revision.saturating_add(1), ..customer };
         self.change(EntryChange::Customer(CustomerId::of(&customer.name), Some(Arc::new(customer))));
@@ -185,7 +194,7 @@ impl Customers {
         self.revision = self.revision.saturating_add(JOURNAL_MAX).saturating_add(1);
     }
 
-    /// The customer's buckets that have an adjustment.
+    /// The customer's buckets that have a top-up or limit override.
     pub fn adjusted_buckets(&self, id: CustomerId) -> impl Iterator<Item = BucketId> {
         let buckets = (id, BucketId([0; 16]))..=(id, BucketId([u8::MAX; 16]));
         self.adjustments.range(buckets).map(|((_, bucket), _)| *bucket)
@@ -204,14 +213,14 @@ impl Customers {
         self.adjustments.get(&by_customer(bucket)).copied().unwrap_or_default()
     }
 
-    /// Whether there is an entry for the customer, or an adjustment of one of its buckets.
+    /// Whether the table has a record of the customer, or a top-up or limit override for one of its buckets.
     #[must_use]
     pub fn knows(&self, id: CustomerId) -> bool {
         let buckets = (id, BucketId([0; 16]))..=(id, BucketId([u8::MAX; 16]));
         self.get(id).is_some() || self.adjustments.range(buckets).next().is_some()
     }
 
-    /// The number of buckets with an adjustment.
+    /// The number of buckets that have a top-up or limit override.
     #[must_use]
     pub fn adjusted(&self) -> usize {
         self.adjustments.len()
@@ -241,7 +250,8 @@ impl Customers {
         limit
     }
 
-    /// The limit of a bucket, with its top-ups. `None` unless the policy [is sized](Policy::is_sized).
+    /// The limit of a bucket, with its top-ups. `None` unless the policy's limit [can differ between
+    /// buckets](Policy::is_sized).
     #[must_use]
     pub fn limit(&self, policy: &Policy, bucket: BucketId) -> Option<Limit> {
         self.limit_with(policy, bucket, self.adjustment(bucket).quota)
@@ -285,7 +295,8 @@ impl Customers {
         Some(limit)
     }
 
-    /// Like [`Policy::window_at`], for a bucket with or without its window.
+    /// Like [`Policy::window_at`], but follows the anchor (billing date) of the bucket's customer. `bucket`
+    /// may be the id with or without a window.
     #[must_use]
     pub fn window_at(&self, policy: &Policy, bucket: BucketId, wall: Micros) -> Option<Window> {
         match self.customer_of(policy, bucket) {
@@ -300,8 +311,8 @@ impl Customers {
         self.window_at(policy, bucket, start).filter(|window| window.start == start)
     }
 
-    /// Like [`Self::window_starting_at`], but only among the windows that a restart or a new anchor has
-    /// shaped.
+    /// Like [`Self::window_starting_at`], but searches only the transitional windows around a change of the
+    /// customer's anchor or a restart of its billing period.
     #[must_use]
     pub fn bridged_window(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
         self.customer_of(policy, bucket)?.bridged(policy).find(|window| window.start == start)
@@ -320,13 +331,14 @@ fn by_customer(bucket: BucketId) -> (CustomerId, BucketId) {
     (CustomerId::in_bucket(bucket), bucket)
 }
 
-/// Whether an unregistered tenant meets a prepaid policy. Only registered customers have credit.
+/// Whether the policy is prepaid credit and the tenant is not registered. Only registered customers have
+/// credit.
 #[must_use]
 pub fn is_unpaid(terms: Option<&CustomerTerms>, policy: &Policy) -> bool {
     terms.is_none() && policy.is_prepaid()
 }
 
-/// The limit of a customer with these `terms`: its own, else its plan's, else the policy's.
+/// The limit of a customer with these `terms`. Its own limit comes first, then its plan's, then the policy's.
 #[must_use]
 pub fn limit_of(terms: Option<&CustomerTerms>, policy: &Policy) -> Limit {
     let Some(terms) = terms else {

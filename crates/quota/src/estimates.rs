@@ -1,36 +1,38 @@
-//! Open estimates: charges that count against their limits, but are no bill until they are settled.
+//! Tracks *open estimates*. A caller may charge an estimated cost when it checks a request, and *settle* the
+//! true cost later. Until then the estimate counts against the limits, but is not billed.
 //!
-//! A store keeps each as a count of usage with an [`EstimateLabel`]. So it changes together with its charges,
-//! and reaches the log as usage does, also through outages, failovers and losses of data.
+//! The region's store keeps each estimate as a usage counter whose label is an [`EstimateLabel`]. So an
+//! estimate changes atomically with its charges. It reaches the Raft log as billed usage does, also through
+//! outages, failovers and data loss.
 
 use crate::amount::Micros;
 use crate::bucket::BucketId;
 use crate::usage::{PaidFor, Values};
 use serde::{Deserialize, Serialize};
 
-/// The longest that its caller's signs of life can keep an estimate open, counted from the check.
+/// The longest that a caller can keep an estimate open by reporting on it, counted from the request's check.
 pub const OPEN_MAX: Micros = Micros::seconds(86_400);
 /// An estimate can be settled for this long after its check, even if it has lapsed.
 pub const SETTLE_WITHIN: Micros = Micros::seconds(2 * 86_400);
 
-/// The label of a usage count that tracks an open estimate. This is a stored format.
+/// The label of a usage counter that tracks an unsettled cost estimate. This is a stored format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EstimateLabel {
     /// An open estimate, counted under its id. The check adds 1, and a settlement in the store subtracts it.
     Opened(OpenEstimate),
     /// The label of an estimate's count if the store has received the settlement but not the check.
     Closed,
-    /// The caller has reported the cost of the estimate with this id. The pool books that cost.
+    /// The caller has reported the cost of the estimate with this id. The pool records that cost.
     CostReported(BucketId, ReportedCost),
 }
 
-/// An estimated cost that a check has charged to fixed windows, prepaid credit and meters, and that is not
-/// settled yet.
+/// An estimated cost that has been charged but not yet settled. It covers fixed-window quotas, prepaid credit
+/// and meters (policies that only count usage).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenEstimate {
     /// The cluster time of the check.
     pub at: Micros,
-    /// When the estimate lapses, unless its caller gives a sign of life.
+    /// When the estimate lapses, unless its caller extends it with an interim report.
     pub until: Micros,
     /// The id that the caller gave its request. It may be empty.
     pub request_id: Box<str>,
@@ -40,8 +42,8 @@ pub struct OpenEstimate {
 /// One cost of a request, with the buckets that were charged for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EstimatedCost {
-    /// The buckets charged: one limit or meter, or all quotas that name one credit. Each has paid the same
-    /// amount.
+    /// The buckets charged: one limit or meter, or all quotas that fall back on the same prepaid credit. Each
+    /// was charged the same amount.
     pub limits: Vec<Charged>,
     /// The prepaid credit that has paid the rest of the cost, which may be 0.
     pub credit: Option<Charged>,
@@ -55,8 +57,8 @@ pub struct Charged {
     pub name: BucketId,
     /// The amount charged, in whole tokens.
     pub tokens: i64,
-    /// The keys and values for the bucket's usage row. Empty unless the estimate is 0, whose charge creates
-    /// no row.
+    /// The request's keys and values, to label the bucket's row in the usage table. Empty unless the estimate
+    /// is 0, because only then does the charge itself create no row.
     pub values: Values,
 }
 
@@ -65,7 +67,8 @@ pub struct Charged {
 pub struct ReportedCost {
     /// The new time at which the estimate lapses. `None` for a settlement.
     pub until: Option<Micros>,
-    /// Whole tokens by [`Charged::name`], including the part that credit pays.
+    /// The reported cost in whole tokens for each bucket ([`Charged::name`]), including the part that prepaid
+    /// credit pays.
     pub costs: Vec<(BucketId, i64)>,
 }
 
@@ -75,7 +78,7 @@ impl EstimatedCost {
         self.limits.iter().chain(&self.credit)
     }
 
-    /// The tokens paid, as `[by each limit, by the credit]`.
+    /// The tokens charged, as `[to each limit, to the prepaid credit]`.
     #[must_use]
     pub fn parts(&self) -> [i64; 2] {
         [self.limits.first(), self.credit.as_ref()].map(|payer| payer.map_or(0, |payer| payer.tokens))

@@ -31,6 +31,7 @@ impl FramedHasher {
         self
     }
 
+    /// Appends `bytes` to the heap buffer `long`. The first call moves the input from `short` there.
     #[cold]
     fn spill(&mut self, bytes: &[u8]) {
         self.long.extend_from_slice(self.short.get(..self.length).unwrap_or_default());

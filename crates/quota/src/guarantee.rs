@@ -1,4 +1,7 @@
 //! Computes a policy's bounds and throughput for a list of regions, for `quorate validate` and the console.
+//!
+//! A region's *reserve* is the part of a limit that it may spend without a lease. An *allotment* is a lease
+//! of a quota's tokens. In `split` mode each region has a fixed share, and there is no pool.
 
 pub mod counted;
 
@@ -16,7 +19,8 @@ pub const LEASE_REQUEST_GAP: Micros = Micros::millis(200);
 /// percent of the quota.
 pub const ALLOTMENT_MAX_PERCENT: i64 = 10;
 
-/// The guarantee of a token bucket policy. Amounts are per bucket.
+/// What a token bucket policy admits at most, and how its limit is divided among regions. Amounts are per
+/// bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guarantee {
     /// The limit as configured.
@@ -39,22 +43,23 @@ pub struct PoolThroughput {
     pub rate: Rate,
     /// The burst available for leases.
     pub burst: Tokens,
-    /// How long a partitioned region keeps its lease, unless its `liveness` is set.
+    /// How long a partitioned region keeps its lease, unless the `liveness` setting changes that.
     pub lease: Micros,
     /// The time to move tokens between regions: a round trip plus [`LEASE_REQUEST_GAP`].
     pub move_time: Micros,
     /// The highest rate for the region with the smallest reserve, when it has all the demand. It is the limit
     /// minus the other reserves, less 1% for clock drift.
     pub alone_max: Rate,
-    /// The rate that tokens alone sustain however demand moves: `(burst + overshoot) / move_time`, because
-    /// regions spend their holdings once per `move_time`. It lies between the reserves and the limit, less 1%
-    /// for clock drift. Stationary demand gets more, because the pool also leases rate.
+    /// The rate that the limit sustains even while demand keeps moving between regions: `(burst + overshoot)
+    /// / move_time`, because regions can spend the tokens they hold once per `move_time`. It is clamped
+    /// between the reserves' rate and the limit's, less 1% for clock drift. Demand that stays in one region
+    /// gets more, because the pool also leases rate.
     pub moving_max: Rate,
     /// The burst, including overshoot, at which `moving_max` reaches the whole rate: `rate * move_time`.
     pub burst_needed: Tokens,
 }
 
-/// The guarantee of a fixed-window quota.
+/// What a fixed-window quota admits at most, and how it is divided among regions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaGuarantee {
     /// The limit as configured.
@@ -68,12 +73,13 @@ pub struct QuotaGuarantee {
     pub pool: Option<QuotaPool>,
 }
 
-/// How the pool of a quota is allotted.
+/// The size of a quota's pool, and the bounds on the tokens that it allots to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaPool {
     /// The tokens available for allotment in each window.
     pub pool: Tokens,
-    /// The largest unspent allotment beyond the needs of waiting requests, if each costs one token.
+    /// The most unspent tokens that a region may hold from the pool beyond what waiting requests need, if
+    /// each request costs one token.
     pub unspent_max: Tokens,
     /// How long a region may hold an allotment: until the window ends.
     pub held_for: Micros,
@@ -89,7 +95,7 @@ impl QuotaGuarantee {
         let reserved: Tokens = division.shares.iter().map(|share| share.burst).sum();
         let rest = (division.burst - reserved).or_zero();
         let unspent = match policy.has_standing_allotments() {
-            // A standing allotment may grow to the whole pool.
+            // An allotment that carries over from window to window may grow to the whole pool.
             true => rest,
             false => division.burst.percent(ALLOTMENT_MAX_PERCENT).min(rest),
         };
@@ -152,7 +158,8 @@ impl Guarantee {
     }
 }
 
-/// How far below its written rate a token bucket refills if this number of `regions` share it.
+/// The discount for clock drift on a token bucket's rate, in parts per million, if this many `regions` share
+/// it.
 #[must_use]
 pub const fn drift_ppm(regions: usize) -> i64 {
     if regions > 1 { DRIFT_PPM } else { 0 }
@@ -183,7 +190,7 @@ impl PoolThroughput {
         }
     }
 
-    /// True if the burst is too small for moving demand to reach the whole rate.
+    /// True if the burst is too small to sustain the whole rate while demand moves between regions.
     #[must_use]
     pub fn is_short_of_burst(&self, guarantee: &Guarantee) -> bool {
         guarantee.burst + guarantee.overshoot < self.burst_needed

@@ -1,4 +1,5 @@
-//! The pure core: amounts, limits, buckets, policies, matching and verdicts.
+//! The pure core of the rate limiter: token amounts, limits, buckets, policies, matching requests to
+//! policies, and the verdict (allow or deny) on a request.
 //!
 //! This crate has no I/O, async, clock, randomness, floats or logging. Callers pass time in as
 //! [`amount::Micros`].
@@ -10,15 +11,15 @@
 //! | [`amount`] | fixed-point tokens, rates and times |
 //! | [`limit`] | the kinds of limit: token bucket, quota, permits |
 //! | [`calendar`] | the quota window that contains a given time |
-//! | [`zone`] | the same in a time zone |
+//! | [`zone`] | quota windows in a time zone |
 //! | [`lease_times`] | how long leases and permits last |
 //! | [`bucket`] | a region's token bucket |
-//! | [`counted`] | sliding windows, sliding logs and permits |
+//! | [`counted`] | sliding windows, sliding logs and permits (concurrency slots) |
 //! | [`policy`] | policies, and how a limit is divided among regions |
 //! | [`redaction`] | keyed hashes of sensitive values |
 //! | `framed_hasher` | the digest of an id's parts |
 //! | [`customers`], [`usage`] | each customer's quota and windows, and the labels of counted usage |
-//! | [`pauses`] | the buckets that callers have stopped |
+//! | [`pauses`] | the buckets that callers have paused |
 //! | [`matching`], [`verdict`], [`guarantee`] | a request's charges, its answer, and a policy's bounds |
 #![deny(clippy::float_arithmetic, clippy::arithmetic_side_effects, clippy::as_conversions)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]

@@ -1,4 +1,5 @@
-//! The kinds of limit: a token bucket, a quota per window, or concurrent permits.
+//! The kinds of limit that a policy can set: a token bucket, a quota per window, or a number of permits
+//! (concurrency slots).
 
 use super::amount::{Micros, QUOTA_MAX, Rate, Scale, TOKENS_MAX, Tokens};
 use crate::policy::Mode;
@@ -21,13 +22,13 @@ pub const TTL_DEFAULT: Micros = Micros::seconds(60);
 /// The limit of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Limit {
-    /// `rate` and `burst`.
+    /// A refilling bucket, configured with `rate` and `burst`.
     TokenBucket(TokenBucket),
-    /// Matches and never denies.
+    /// The policy matches requests but never denies them.
     Unlimited,
-    /// `quota` and `per`.
+    /// A number of tokens per window, configured with `quota` and `per`.
     Quota(Quota),
-    /// `concurrent` and `ttl`.
+    /// A concurrency limit, configured with `concurrent` and `ttl`.
     Concurrent(Concurrent),
     /// Allows matching requests, and stops the domain's other policies from counting them.
     Exempt,

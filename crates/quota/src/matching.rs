@@ -1,7 +1,9 @@
 //! Matches a request's descriptors or attributes against policies, and yields the buckets to charge.
 //!
 //! Policies are compiled whenever they change. A request then costs a few hash lookups regardless of their
-//! number, and allocates only its result.
+//! number, and allocates only its result. A *shadow* policy is a dry run that never denies, a *meter* only
+//! counts usage, and a *reading* is one interpretation of an ambiguous request. A policy that is *displaced*
+//! does not apply.
 //!
 //! - A **descriptor** is an ordered list of entries. It matches policies whose `match` has the same keys in
 //!   the same order. The most specific `match` wins, position by position: an exact value, then the smallest

@@ -1,4 +1,5 @@
-//! The buckets that callers have stopped for a time. The pool has one such table, and so has each daemon.
+//! The table of paused buckets. A caller can pause a bucket, so that its requests are denied for a time. The
+//! pool has one such table, and so has each daemon.
 
 use crate::amount::Micros;
 use crate::bucket::BucketId;
@@ -14,6 +15,7 @@ pub const PAUSE_BATCH_MAX: usize = 256;
 /// The most bytes of [`Pause::values`].
 pub const PAUSE_VALUES_MAX: usize = 256;
 
+/// The pause of one bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     /// The policy's id.
@@ -43,7 +45,7 @@ impl Pauses {
         self.0.is_empty()
     }
 
-    /// Whether the bucket is paused for at least as long as by this `pause`.
+    /// Whether the bucket is already paused, under the same policy, for at least as long as `pause` asks.
     #[must_use]
     pub fn covers(&self, bucket: &BucketId, pause: &Pause) -> bool {
         let outlasts = |known: &Pause| known.until > pause.until && !planted(Bug::ShortPauseReplacesLong);
@@ -63,8 +65,9 @@ impl Pauses {
         true
     }
 
-    /// Ends a batch of pauses early: those that are nearest to their end, of the policy that has the most. So
-    /// an attack on logins cannot keep a provider's pause out.
+    /// Frees room in a full table by ending a batch of pauses early. It picks the policy with the most
+    /// pauses, and ends those that would end soonest. So a flood of pauses under one policy, such as from an
+    /// attack on logins, cannot crowd out another policy's.
     fn make_room(&mut self) {
         let mut by_policy = BTreeMap::<u32, Vec<(Micros, BucketId)>>::new();
         self.iter()

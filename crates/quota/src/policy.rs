@@ -1,5 +1,10 @@
 //! Policies: the requests they match, their limits, and how regions share those limits.
 //!
+//! A region's *reserve* is the part of a limit that it may spend without a lease. Its *overdraft* is what it
+//! may admit beyond the limit in `approximate` mode, and all overdrafts together are the *overshoot*. In
+//! `split` mode each region has a fixed share, and the other modes are *pooled*. A *permit* is a concurrency
+//! slot. A *meter* is a policy that only counts usage. The *store* is a region's Redis, or memory.
+//!
 //! `config::policies` validates these values when it builds them from YAML. They are stored in the Raft log,
 //! so fields and variants may only be appended.
 
@@ -41,18 +46,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::WirePolicy;
 
-/// The default reserve of the rate. It is small because other regions cannot use the rate that an idle region
-/// keeps.
+/// The default fraction of a limit's rate that is set aside as the regions' reserves. It is small because
+/// other regions cannot use the rate that an idle region keeps.
 pub const RESERVE_RATE_DEFAULT: Fraction = Fraction::percent(2);
-/// The default reserve of the burst.
+/// The default fraction of a limit's burst that is set aside as the regions' reserves.
 pub const RESERVE_BURST_DEFAULT: Fraction = Fraction::percent(5);
 
-/// The default overshoot, before each region's share is raised to one token.
+/// The default fraction of the burst by which `approximate` mode may exceed a limit. Each region's share of
+/// it is then raised to at least one token.
 pub const OVERSHOOT_DEFAULT: Fraction = Fraction::percent(5);
-/// The largest overshoot: the whole burst for each of the most regions that a cluster can have.
+/// The largest `max_overshoot`: the whole burst once for each of 64 regions, the most that a cluster can
+/// have.
 pub const OVERSHOOT_MAX: Fraction = Fraction::percent(6_400);
 
-/// The longest window that counts as short. A longer one is a budget, of which data loss must cost little.
+/// The longest quota window that counts as short. Tenants plan their spending by a longer window, so a data
+/// loss must cost them little of it.
 pub const SHORT_WINDOW_MAX: Micros = Micros::seconds(60);
 
 /// The mode reported for a policy without a limit.
@@ -99,26 +107,30 @@ pub struct Policy {
     pub plans: Option<Arc<Plans>>,
     /// How long a window's usage is kept after its end. `None` if usage is not counted.
     pub keeps_usage: Option<Micros>,
-    /// The unit that its buckets count in. It follows from the other fields, except that a running quota
-    /// [keeps](Self::continuing) its scale.
+    /// Whether the policy's buckets count whole tokens or millionths. It follows from the other fields,
+    /// except that a quota that is already in force [keeps](Self::continuing) its scale.
     pub scale: Scale,
     /// How a descriptor's limit override affects this policy. See [`Self::gives_way`] for `None`.
     pub limit_override: Option<LimitOverride>,
-    /// The name that bucket ids are derived from, if not `name`: that of [another policy](share_counts), or a
-    /// new name for a sliding limit that has started new counts.
+    /// The name that bucket ids are derived from, if not `name`. It is the name of [another
+    /// policy](share_counts) whose counts this one continues, or a fresh name for a sliding limit whose
+    /// counts were reset.
     pub counted_as: Option<Arc<str>>,
     /// The `on_partition` setting as written. [`Self::in_partition`] fills in the default.
     pub on_partition: Option<OnPartition>,
-    /// How often the capacity of a token bucket or sliding limit has moved between reserve and pool while one
-    /// region served. The pool counts that, and stored buckets [follow](super::bucket::CapacityMoves).
+    /// How many policy changes have moved capacity between the reserve and the pool, while only one region
+    /// served. Only for token buckets and sliding limits. The pool increments it, and stored buckets
+    /// [adjust](super::bucket::CapacityMoves) when it changes.
     pub moves: u32,
     /// The name of the prepaid credit that pays once this quota is used up.
     pub then: Option<Arc<str>>,
     /// Set for a *meter*, which has no limit and counts usage in windows of this period.
     pub meter: Option<Period>,
-    /// Whether a token bucket runs with a pool, as its written mode says. The pool sets this field.
+    /// Whether a token bucket really uses a pool, or runs as `split` because only one region serves. The pool
+    /// sets this field.
     pub pooling: Pooling,
-    /// Set if requests yield, tenants get equal parts, or callers may pause a bucket.
+    /// Set if some requests must leave tokens for others (`yield`), tenants get equal parts (`fair_by`), or
+    /// callers may pause a bucket.
     pub sharing: Option<Arc<Sharing>>,
     /// Set if the policy has a `unit`, or explains its denials.
     pub wording: Option<Arc<Wording>>,
@@ -126,12 +138,14 @@ pub struct Policy {
     pub scope: Option<Arc<Scope>>,
 }
 
-/// Whether a token bucket has the pool that its written mode gives it.
+/// Whether a token bucket runs in the mode that its policy file names. With only one serving region it may
+/// run without a pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pooling {
     #[default]
     AsWritten,
-    /// One region serves and the bucket fills quickly, so it runs as `split`. This is its written mode.
+    /// Only one region serves and the bucket fills quickly, so it runs as `split`. The value is the mode that
+    /// the policy file names.
     Unneeded(Mode),
     /// The bucket ran as `split` until a second region was added, at this Raft time. Its pool began empty
     /// then.
@@ -141,7 +155,7 @@ pub enum Pooling {
 /// How a descriptor's own limit replaces that of a policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitOverride {
-    /// Each region counts the override separately. Only a policy with customers needs to say so.
+    /// Each region counts the override separately. This is the default, except for a policy with customers.
     Regional,
     /// An override in this quota's unit becomes the bucket's quota in all regions. An override in another
     /// unit is regional.
@@ -161,7 +175,7 @@ impl LimitOverride {
     }
 }
 
-/// What a policy offers its customers.
+/// How a policy identifies customers, and the limit that each plan gives them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plans {
     /// The key of `match` whose value names the customer.
@@ -273,12 +287,12 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// `approximate` without a `max_overshoot`. No one fraction gives each region a token of every plan's
-    /// limit, however many regions join. The sentinel value that it holds is above [`OVERSHOOT_MAX`], so no
-    /// file can write it.
+    /// `approximate` with the default overshoot. That needs a sentinel, because no single fraction gives
+    /// every region at least one token, whatever the size of the limit and the number of regions. The
+    /// sentinel is above [`OVERSHOOT_MAX`], so no policy file can contain it.
     pub const APPROXIMATE: Self = Self::Approximate { max_overshoot: Fraction(u32::MAX) };
 
-    /// The fraction of the burst that regions divide as their overdrafts.
+    /// The fraction of the burst by which all regions together may exceed the limit.
     #[must_use]
     pub fn overshoot(self) -> Fraction {
         match self {
@@ -288,7 +302,7 @@ impl Mode {
         }
     }
 
-    /// The least overdraft of a region that has a weight.
+    /// The smallest overdraft (tokens beyond the limit) of a region whose weight is not zero.
     #[must_use]
     pub fn overdraft_min(self, scale: Scale) -> Tokens {
         if self == Self::APPROXIMATE { scale.one() } else { Tokens::ZERO }
@@ -305,7 +319,8 @@ impl Mode {
     }
 }
 
-/// The part of a limit that regions keep for themselves.
+/// The fractions of a limit's rate and burst that are divided among the regions, to spend without a lease.
+/// The rest is the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserve {
     pub rate: Fraction,
@@ -330,7 +345,7 @@ pub enum OnStoreFailure {
     /// Refuse, with 503 and `store_unavailable`.
     #[default]
     Deny,
-    /// The embedded bucket takes over, empty at first (never in strict mode).
+    /// Decide from a bucket in the daemon's memory, which starts empty (never in strict mode).
     Local,
     /// Let requests through, and charge them when the store is back (never in strict mode).
     AllowAndCount,
@@ -344,13 +359,14 @@ impl OnStoreFailure {
     }
 }
 
-/// The part of a pool that all regions together may keep under [`OnPartition::Keep`], if several serve.
+/// The percentage of a pool that all regions together may keep through a partition, under
+/// [`OnPartition::Keep`], if several regions serve.
 pub const KEPT_PERCENT: i64 = 50;
 
-/// How much of a pooled limit a region may use while it reaches no majority.
+/// How much of a pooled limit a region may use while it cannot reach a Raft majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnPartition {
-    /// The region has only its reserve and its allotments.
+    /// The region has only its reserve, and the quota tokens that the pool has already handed to it.
     Reserve,
     /// The region also keeps a part of its lease. The limit's bound still holds.
     Keep,
@@ -372,7 +388,7 @@ impl OnPartition {
     }
 }
 
-/// Which costs a policy charges.
+/// Whether a policy charges a cost that exceeds the tokens left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Charging {
     /// Only costs that fit, and only if the request is allowed.
@@ -535,8 +551,8 @@ impl Policy {
         self.calendar.as_ref()?.change.as_ref()
     }
 
-    /// The policy without the state that it has inherited from earlier versions, for comparison with a policy
-    /// from a file.
+    /// The policy without the state that it has inherited from its earlier versions, for comparison with a
+    /// policy from a file.
     #[must_use]
     pub fn as_written(&self) -> Self {
         let calendar = self.zone().map(|zone| Arc::new(Calendar { zone: zone.clone(), change: None }));
@@ -581,15 +597,15 @@ impl Policy {
         self.limit_override == Some(LimitOverride::Global)
     }
 
-    /// Whether a descriptor's limit override replaces this policy's limit. A policy with customers gives way
-    /// only if it sets `limit_override`.
+    /// Whether a descriptor's limit override replaces this policy's limit. A policy with customers allows
+    /// that only if it sets `limit_override`.
     #[must_use]
     pub fn gives_way(&self) -> bool {
         self.plans.is_none() || self.limit_override.is_some()
     }
 
-    /// Whether a request under this policy can be an [open estimate](crate::estimates): it is billed, or
-    /// charges a named cost to a window that outlasts most calls.
+    /// Whether this policy tracks a request's cost as an [open estimate](crate::estimates), to be settled
+    /// later. It does if it affects billing, or charges a named cost to a window that outlasts most calls.
     #[must_use]
     pub fn holds_estimates(&self) -> bool {
         let is_budget = self.period().is_some_and(|period| period.shortest() >= crate::usage::WINDOW_MIN);
@@ -599,14 +615,15 @@ impl Policy {
             || is_budget && self.cost.is_some()
     }
 
-    /// Whether the policy's counts are money: it keeps usage, is prepaid credit, or decides when credit pays.
+    /// Whether the policy affects billing: it records usage, is prepaid credit, or is a quota that falls back
+    /// on credit.
     #[must_use]
     pub fn counts_money(&self) -> bool {
         self.keeps_usage.is_some() || self.is_prepaid() || self.then.is_some()
     }
 
-    /// Whether the policy has what `on_fault: serve` stands for: it prefers a token that passes twice to a
-    /// request that is denied within its limit.
+    /// Whether the policy has the settings that `on_fault: serve` stands for. During a fault it would rather
+    /// admit a token twice than deny a request that is within its limit.
     #[must_use]
     pub fn serves_through_faults(&self) -> bool {
         self.on_partition == Some(OnPartition::Local)
@@ -620,15 +637,15 @@ impl Policy {
         self.permits().is_some() && self.on_store_failure == OnStoreFailure::AllowAndCount
     }
 
-    /// Whether a region that is cut off may use all of this policy's permits. Its lease then ends with its
-    /// liveness, so that the other regions may use them all too.
+    /// Whether a region that is cut off may use all of this policy's permits. Its lease of permits then ends
+    /// at the region's shared lease deadline, so that the other regions may use them all too.
     #[must_use]
     pub fn holds_permits_alone(&self) -> bool {
         self.leases_permits() && self.on_partition == Some(OnPartition::Local)
     }
 
-    /// Whether the other regions may use the part of this limit that an unreachable region holds. That region
-    /// decides alone, so it needs none of it.
+    /// Whether the other regions may use the part of this limit that an unreachable region holds. Under
+    /// `on_partition: local` that region admits requests without its lease, so it needs none of it.
     #[must_use]
     pub fn spares_away_regions(&self) -> bool {
         self.on_partition == Some(OnPartition::Local) && self.mode != Mode::Split
@@ -677,7 +694,8 @@ impl Policy {
         matches!(self.limit, Limit::TokenBucket(_))
     }
 
-    /// The policy's sharing rules, if they give requests a [floor](Floor).
+    /// The policy's sharing rules, if they make some requests leave a [minimum](Floor) of tokens in the
+    /// bucket for others.
     #[must_use]
     pub fn floors(&self) -> Option<&Sharing> {
         self.sharing.as_deref().filter(|sharing| sharing.has_floors())
@@ -701,13 +719,15 @@ impl Policy {
         Layout { mode: self.mode, reserve: self.reserve, weights }
     }
 
-    /// Whether regions keep an allotment of this quota from one window to the next.
+    /// Whether regions keep their lease of this quota's tokens from one window to the next, without asking
+    /// the pool again.
     #[must_use]
     pub fn has_standing_allotments(&self) -> bool {
         self.has_short_windows() && self.mode != Mode::Split
     }
 
-    /// Whether regions hold something that ends with their liveness, unless `on_partition: keep` saves it.
+    /// Whether regions hold leases of this limit that end at their shared lease deadline (their liveness),
+    /// unless `on_partition: keep` extends them.
     #[must_use]
     pub fn needs_liveness(&self) -> bool {
         self.has_liveness_leases() || self.has_standing_allotments()
@@ -725,7 +745,8 @@ impl Policy {
         self.is_token_bucket() && self.mode != Mode::Split
     }
 
-    /// How a store frees the slots of a sliding limit that regions lease from a pool.
+    /// How long admitted tokens count against a sliding limit that regions lease from a pool. `None` for any
+    /// other limit.
     #[must_use]
     pub fn slide(&self) -> Option<SlotExpiry> {
         match &self.limit {
@@ -742,7 +763,8 @@ impl Policy {
         is_pooled.then(|| Micros::seconds(quota.per.seconds()))
     }
 
-    /// Whether the policy's leases last as long as their region is live, without being renewed one by one.
+    /// Whether the policy's leases last until their region's shared lease deadline, without being renewed one
+    /// by one.
     #[must_use]
     pub fn has_liveness_leases(&self) -> bool {
         self.leases_rate() || self.slides_over().is_some()
@@ -803,8 +825,8 @@ impl Limit {
         };
         let rates = shares_of(reserve.rate.of_rate(rate).0, weights).map(Rate);
         let bursts = by_weight(reserve.burst.of_tokens(burst));
-        // An overdraft of the whole burst lets every request within the limit pass, so more would serve
-        // nobody.
+        // An overdraft of the whole burst already lets every request within the limit pass, so it is capped
+        // there.
         let (overdrafts, whole) = (by_weight(mode.overshoot().of_tokens(burst)), burst);
         let overdrafts = overdrafts.into_iter().zip(weights).map(|(overdraft, weight)| {
             if *weight > 0 { overdraft.max(mode.overdraft_min(scale)) } else { overdraft }

@@ -43,7 +43,7 @@ impl Redaction {
         Cow::Owned(std::iter::once("#".to_owned()).chain(half).collect())
     }
 
-    /// Like [`Self::display`], for an operator's value, which may be in that form already.
+    /// Like [`Self::display`], for a value typed by an operator, which may already be the displayed hash.
     #[must_use]
     pub fn display_once<'v>(&self, key: &str, value: &'v str) -> Cow<'v, str> {
         if Self::is_hash(value) { Cow::Borrowed(value) } else { self.display(key, value) }

@@ -1,5 +1,6 @@
-//! The labels that identify a count of usage on its way from a request, through the store and the log, to an
-//! invoice.
+//! The labels of usage counters for billing. A label says which policy, window and bucket a counter belongs
+//! to. It travels with the count from a request, through the region's store (Redis, or memory) and the Raft
+//! log, to an invoice.
 
 use super::amount::Micros;
 use super::bucket::BucketId;
@@ -8,13 +9,14 @@ use super::customers::CustomerId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// How long a store keeps a count after its window, for a region that cannot report.
+/// How long a store keeps a usage counter after its window has ended, in case the region cannot report it to
+/// the cluster yet.
 pub const REPORT_WITHIN: Micros = Micros::seconds(7 * 86_400);
 
 /// Usage is counted only in windows of at least this length.
 pub const WINDOW_MIN: Micros = Micros::seconds(3_600);
-/// The most bytes of a value that a label keeps. A longer value is truncated there, but still has its own
-/// bucket.
+/// The most bytes of a request's value that a usage label keeps. A longer value is truncated in the label,
+/// but still has its own bucket.
 pub const VALUE_BYTES_MAX: usize = 256;
 
 /// A policy's window in which usage is counted.
@@ -28,6 +30,7 @@ pub struct UsagePeriod {
 }
 
 impl UsagePeriod {
+    /// The time until which this window's usage is kept.
     #[must_use]
     pub fn kept_until(&self) -> Micros {
         self.window.end + self.keep
@@ -55,21 +58,22 @@ impl UsageLabel {
     }
 }
 
-/// The most quotas whose `then` names one credit.
+/// The most quotas that may fall back on the same prepaid credit with `then`.
 pub const PLAN_QUOTAS_MAX: usize = 8;
 
-/// The label of a count of an *advance*: what prepaid credit has paid in place of its quotas, while each of
-/// them was in one window and had one size.
+/// The label of a counter that tracks an *advance*: the tokens that prepaid credit has paid because its
+/// quotas were used up. There is one counter for each combination of the quotas' windows and sizes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvanceLabel {
     /// The quotas that the credit has paid for, sorted by bucket id.
     pub quotas: Vec<PaidFor>,
     pub credit: Payer,
-    /// The keys and values of the related usage rows. Empty if no policy keeps usage.
+    /// The request's keys and values, as in the related rows of the usage table. Empty if no policy records
+    /// usage.
     pub values: Values,
 }
 
-/// One window of a quota in whose place prepaid credit has paid.
+/// One window of a quota, for which prepaid credit has paid because the quota was used up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PaidFor {
     pub payer: Payer,
@@ -88,7 +92,8 @@ pub fn joint_id(buckets: impl IntoIterator<Item = BucketId>) -> BucketId {
     buckets.into_iter().reduce(join).unwrap_or_default()
 }
 
-/// A quota's bucket in one window, or the credit behind it.
+/// A bucket that pays for a request: that of a quota in one window, or that of the prepaid credit on which
+/// the quota falls back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payer {
     pub policy: Arc<str>,
@@ -96,8 +101,8 @@ pub struct Payer {
 }
 
 impl AdvanceLabel {
-    /// The prefix of an encoded advance label. It reads as a name that is not UTF-8, which no [`UsageLabel`]
-    /// has, so earlier releases skip such a count.
+    /// The prefix of an encoded `AdvanceLabel`. Decoded as a [`UsageLabel`], it is a policy name that is not
+    /// UTF-8, so earlier releases skip such a counter.
     const MARK: [u8; 2] = [1, 0xff];
 
     /// One id for the quotas' buckets in their windows, whatever their sizes.
@@ -131,7 +136,8 @@ impl AdvanceLabel {
     }
 }
 
-/// A bucket's keys and values, packed, because the pool holds millions.
+/// The request's keys and values that identify a bucket. They are packed into bytes, because the pool holds
+/// millions of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Values(Box<[u8]>);
 
@@ -160,7 +166,7 @@ impl Values {
         Self(entries.fold(Vec::new(), pack).into())
     }
 
-    /// The part of a value that a label keeps.
+    /// `value`, cut to at most `VALUE_BYTES_MAX` bytes at a character boundary.
     #[must_use]
     pub fn shortened(value: &str) -> &str {
         (0..=value.len().min(VALUE_BYTES_MAX)).rev().find_map(|end| value.get(..end)).unwrap_or_default()

@@ -15,7 +15,8 @@ use std::sync::Arc;
 /// The answer to a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// True if the request may proceed. A denied request pays only its unconditional charges.
+    /// True if the request may proceed. A denied request pays only the costs that are charged regardless, as
+    /// with `charge: always`.
     pub allowed: bool,
     /// One for each limit that matched.
     pub limits: Vec<LimitVerdict>,
@@ -40,7 +41,7 @@ pub struct DescriptorVerdict {
     pub limit: Option<usize>,
 }
 
-/// The class of a verdict, which maps to an HTTP status.
+/// The overall outcome of a request, which maps to an HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Status {
     Allowed,
@@ -129,8 +130,8 @@ impl Verdict {
         }
     }
 
-    /// The name of the fault that has caused this denial. `None` if the request is allowed, or any denial of
-    /// it is not due to a fault.
+    /// The name of the fault in the rate limiter itself that caused this denial. `None` if the request is
+    /// allowed, or if anything other than a fault also denies it.
     #[must_use]
     pub fn fault(&self) -> Option<&'static str> {
         if self.allowed || self.undecided {
@@ -142,7 +143,7 @@ impl Verdict {
         self.binding().filter(|_| is_ours).map(|limit| limit.reason.name())
     }
 
-    /// The shadow policies that would have denied the request, each once.
+    /// The names of the shadow (dry-run) policies that would have denied the request, each once.
     #[must_use]
     pub fn would_deny(&self) -> Vec<&str> {
         let mut policies = Vec::new();
@@ -154,7 +155,8 @@ impl Verdict {
         policies
     }
 
-    /// The most restrictive limit: the longest denial, or else the limit with the fewest tokens remaining.
+    /// The most restrictive limit: the denial with the longest retry time, or else the limit with the fewest
+    /// tokens remaining.
     #[must_use]
     pub fn binding(&self) -> Option<&LimitVerdict> {
         // With `quota_mode` a request may pass although one of its limits is exhausted.
@@ -176,8 +178,8 @@ impl Verdict {
         limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
     }
 
-    /// The limit to report for the index `at`. A quota whose credit is paying is replaced by that credit, and
-    /// a credit that is not paying by its tightest quota.
+    /// The limit to report in place of the one at the index `at`. A used-up quota whose prepaid credit is
+    /// paying is replaced by that credit. A credit that is not paying is replaced by its tightest quota.
     fn in_use_for(&self, at: usize) -> Option<&LimitVerdict> {
         let (before, rest) = self.limits.split_at_checked(at)?;
         let is_credit = |limit: &LimitVerdict| limit.payment.map(|payment| payment.is_credit);

@@ -1,4 +1,5 @@
-//! Time zones for calendar quotas.
+//! Time zones for calendar quotas. A *shift* is a change of a zone's offset from UTC, as for daylight saving
+//! time.
 //!
 //! A policy carries its zone's rules, not just its name. All regions therefore compute the same windows,
 //! whichever time zone database their binaries hold.
@@ -11,21 +12,21 @@ use std::sync::Arc;
 
 /// A bound on offsets in seconds: no two zones differ by more, and no zone differs from UTC by as much.
 pub const OFFSET_MAX_S: i64 = 26 * 3_600;
-/// [`Zone::new`] needs all shifts up to this Unix time, the start of 2160.
+/// The Unix time, the start of 2160, up to which [`Zone::new`] needs a zone's offset changes.
 pub const SHIFTS_UNTIL_S: i64 = 5_995_814_400;
-/// The most shifts that a zone lists one by one.
+/// The most offset changes that a zone lists individually, besides its yearly rule.
 const SHIFTS_MAX: usize = 1_024;
 /// Dates and weekdays repeat after this many years, so they suffice to find a yearly rule.
 const CYCLE_YEARS: usize = 28;
 const WEEK_S: i64 = 7 * DAY_S;
-/// A change of zone or anchor leaves alone the windows that begin within this time, so that regions can learn
-/// of it.
+/// The time that regions get to learn of a change of time zone or of a customer's billing date. Windows that
+/// begin within this time are not affected by the change.
 pub(super) const NOTICE: Micros = Micros::seconds(30);
 
 /// A time zone's rules. The default is UTC, without a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Zone {
-    /// As written in the policy file.
+    /// The zone's name, as written in the policy file.
     pub name: Option<Arc<str>>,
     /// The offset from UTC before the first shift.
     offset_s: i64,
@@ -54,7 +55,8 @@ struct YearlyShift {
     offset_s: i64,
 }
 
-/// Where the windows of a calendar quota begin, if that is or was not in UTC.
+/// The time zone in which a calendar quota's windows begin, and its last change. Only for quotas that are or
+/// were outside UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calendar {
     pub zone: Zone,
@@ -62,7 +64,8 @@ pub struct Calendar {
     pub change: Option<ZoneChange>,
 }
 
-/// Joins the windows of two zones without a gap or an overlap, so that no day or month gets a second quota.
+/// The transition of a quota from one time zone to another. Its windows have no gap and no overlap, so that
+/// no day or month gets a second quota.
 ///
 /// Running windows end as they would have. The next begins there and ends on the new zone's calendar.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,12 +74,13 @@ pub struct ZoneChange {
     pub version: u64,
     /// The last windows of the former zone.
     former: Vec<Window>,
-    /// The first window that differs from the former zone's.
+    /// The transitional window, which begins on the former zone's calendar and ends on the new zone's.
     pub bridge: Window,
 }
 
 impl Zone {
-    /// Builds a zone from its ascending shifts up to [`SHIFTS_UNTIL_S`], and folds those that recur yearly.
+    /// Builds a zone from its offset changes up to [`SHIFTS_UNTIL_S`], in ascending order. Changes that recur
+    /// every year are replaced by one rule.
     #[must_use]
     pub fn new(name: &str, offset_s: i64, mut shifts: Vec<Shift>) -> Self {
         let recurs = shifts.last().is_some_and(|last| last.at_s > SHIFTS_UNTIL_S - 366 * DAY_S);
@@ -178,6 +182,7 @@ fn local_to_unix(local: Micros, offset_at: impl Fn(Micros) -> (Micros, Micros)) 
 }
 
 impl YearlyShift {
+    /// Derives a yearly rule from the same offset change in several years.
     fn fit<'a>(shifts: impl Iterator<Item = &'a Shift>) -> Option<Self> {
         let rules = shifts.map(|&Shift { at_s, offset_s }| Self {
             earliest_s: at_s.saturating_sub(first_of_march_s(year_of(at_s))),
@@ -227,7 +232,7 @@ impl Calendar {
         let last = self.window_at(period, now + NOTICE);
         let mut former = vec![self.window_at(period, running.start - Micros(1)), running, last];
         former.dedup();
-        // The bridge ends at the boundary that gives it the length closest to a period.
+        // End the transitional window at the boundary that makes its length closest to one period.
         let usual_end = last.end + Micros::seconds(period.seconds());
         let Window { start, end } = zone.window_at(period, usual_end);
         let end = if usual_end - start < end - usual_end { start } else { end };

@@ -1,13 +1,18 @@
-//! The level of a bucket that the store does not hold.
+//! Computes the level (token count) of an *absent* bucket: one that the region's store (Redis, or memory)
+//! does not hold.
 //!
 //! An absent bucket is normally full, because stores evict only full buckets. After a data loss or a policy
 //! change that assumption would create tokens, so absent buckets start lower.
+//!
+//! A *dataset* is a store's data since the store was last empty. The *reserve* is the part of a limit that a
+//! region may spend without a lease.
 
 use super::shape::{KEEP_MAX, ReserveShape};
 use crate::amount::{Level, Micros, Tokens};
 use serde::{Deserialize, Serialize};
 
-/// How a store's dataset began, which determines the level of absent buckets.
+/// When a store's dataset (its data since it was last empty) began, and whether earlier data may have been
+/// lost. Both determine the level of absent buckets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatasetOrigin {
     /// The store time at which the dataset began.
@@ -18,8 +23,8 @@ pub struct DatasetOrigin {
 }
 
 impl DatasetOrigin {
-    /// Combines a policy's `initial` level with the effect of a data loss. `None` means that absent buckets
-    /// are full.
+    /// The level at which absent buckets start: the `initial` level that a policy change has set, lowered
+    /// further if the store has lost data. `None` means that absent buckets are full.
     #[must_use]
     pub fn initial_level(
         self,
@@ -81,18 +86,18 @@ pub struct ReserveChangedAt {
     pub changed: Option<Micros>,
 }
 
-/// What a store assumes of a bucket that it does not hold.
+/// What a store assumes about the level of a bucket that it does not hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AbsentBucket {
-    /// A token bucket that only data loss can have lowered.
+    /// A token bucket that is full, unless the store has lost data.
     #[default]
     Full,
     /// Like `Full`, in a cluster with one serving region, for a limit that changed at this time. The time is
     /// on the daemon's monotonic clock until the call is sent to the store.
     Changed(Micros),
-    /// A token bucket after a policy change.
+    /// A token bucket that starts at this level, because its policy has changed.
     Level(InitialLevel),
-    /// A quota's bucket.
+    /// The bucket of this quota window. It is full, unless the store may have lost or evicted it.
     Window(StoreWindow),
 }
 
@@ -113,7 +118,8 @@ impl AbsentBucket {
         if let Self::Window(window) = self { Some(window) } else { None }
     }
 
-    /// Converts its times to the store's clock, which is `ahead` of the daemon's monotonic clock.
+    /// Converts the times in this value from the daemon's monotonic clock to the store's clock, which runs
+    /// `ahead` by this much.
     #[must_use]
     pub fn on_store_clock(self, ahead: Micros) -> Self {
         match self {
@@ -127,8 +133,9 @@ impl AbsentBucket {
     }
 }
 
-/// A quota's window as a store must know it. The times are on the daemon's monotonic clock until a call is
-/// sent, because a window can outlive a session, and the next store may have another clock.
+/// The start and end of a quota's window, in the form that is sent to a store. The times stay on the daemon's
+/// monotonic clock until the call is sent. A window can outlive the daemon's use of one store, and the next
+/// store may have another clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreWindow {
     pub start: WindowStart,
@@ -144,11 +151,11 @@ pub enum WindowStart {
     At(Micros),
     /// The window has lasted so long that the store may have evicted a used bucket.
     LongAgo,
-    /// An absent bucket counts as unused, because the region's account of it records what was spent in other
-    /// datasets.
+    /// An absent bucket counts as unused. The region's account of the bucket, which is kept outside the
+    /// store, records what was spent before any data loss.
     Accounted,
-    /// The endless window of prepaid credit. It has no reserve, and its overshoot is a debt, which ends with
-    /// the store's data.
+    /// The endless window of prepaid credit. Credit has no reserve. Spending beyond the credit is a debt,
+    /// which is forgotten if the store loses its data.
     Endless,
 }
 
@@ -172,7 +179,7 @@ impl StoreWindow {
     }
 }
 
-/// The state of an absent token bucket that is not full.
+/// The level at which an absent token bucket starts if it is not full, and when it begins to refill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialLevel {
     pub level: Tokens,
@@ -182,8 +189,9 @@ pub struct InitialLevel {
 }
 
 impl InitialLevel {
-    /// The pool's estimate of the initial level after a policy change at `now`. `None` means full. A region
-    /// that sees the change knows better: see [`AbsentLevel`](super::AbsentLevel).
+    /// The level at which absent buckets start after a policy change at `now`, as the pool estimates it.
+    /// `None` means full. A region that sees the change itself computes a better value: see
+    /// [`AbsentLevel`](super::AbsentLevel).
     ///
     /// A bucket expires once it would be full at the rate of its last use. With a lower rate or a higher
     /// capacity, it expires too early. This function assumes the worst case for a change from rate `r0` and

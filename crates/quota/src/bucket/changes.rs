@@ -1,22 +1,27 @@
-//! Follows the level of a reserve's absent buckets through policy changes.
+//! Tracks, across policy changes, how many tokens a region assumes in an *absent* bucket: one that its store
+//! (Redis, or memory) does not hold. The *reserve* is the rate and capacity that the region may use without a
+//! lease.
 //!
-//! A bucket expires once it would be full under the reserve of its last use. After a change to a lower rate
-//! or a larger capacity that is too early, and nothing tells such a bucket from one that was never used.
+//! A stored bucket expires once it would be full under the reserve of its last use. If the rate has since
+//! fallen or the capacity has grown, the bucket expires before it is really full. The store cannot tell such
+//! a bucket from one that was never used.
 //!
-//! An expired bucket has refilled at the former rate, which the larger of the two limits allows. So a
-//! reduction leaves absent buckets full, as long as no other holder gets that rate too. That holds while the
-//! region keeps its [part](AbsentLevel::changed) of the limit's rate. Once the part falls, absent buckets
-//! hold only what the worst of them would have if it had never expired.
+//! An expired bucket has refilled at the former rate, which the larger of the two limits allows. So lowering
+//! a limit leaves absent buckets full, as long as no other region or the pool gets that rate too. That holds
+//! while the region keeps its [fraction](AbsentLevel::changed) of the limit's rate. Once that fraction falls,
+//! every absent bucket starts with only what the emptiest one would hold if it had never expired.
 
 use super::absent::{DatasetOrigin, InitialLevel};
 use super::shape::{KEEP_MAX, ReserveShape};
 use crate::amount::{Level, Micros, Rate, Tokens};
 use crate::policy::Fraction;
 
-/// A region's reserve of one token bucket, and what its absent buckets hold. `None` means full.
+/// A region's reserve under one token bucket policy, and the level at which its absent buckets start. A level
+/// of `None` means full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbsentLevel {
     shape: ReserveShape,
+    /// The region's fraction of the limit's rate.
     part: Fraction,
     level: Option<InitialLevel>,
     /// The level of absent buckets if their refill at former rates does not count. It replaces `level` when
@@ -30,7 +35,8 @@ pub struct ChangeContext {
     pub dataset_origin: DatasetOrigin,
     /// The time of the change, on the store's clock.
     pub now: Micros,
-    /// Every bucket that was written under the former reserve refills from this long after `now`.
+    /// The time after `now` by which every bucket that was written under the former reserve has begun to
+    /// refill.
     pub delay: Micros,
     /// Whether the pool holds the region's fraction of a raised rate for it until the region acknowledges the
     /// change. False with an older Raft log.
@@ -44,14 +50,15 @@ impl AbsentLevel {
         Self { shape, part, level, if_moved }
     }
 
-    /// The level in use, and the one that replaces it if the region's part falls.
+    /// The starting level of absent buckets, and the level that replaces it if the region's fraction of the
+    /// rate falls.
     #[must_use]
     pub fn levels(&self) -> [Option<InitialLevel>; 2] {
         [self.level, self.if_moved]
     }
 
-    /// Follows a change to the reserve `shape`. `part` is the region's part of the limit's rate under the
-    /// newest policies, whatever their size.
+    /// The state after a policy change that gives the region the reserve `shape`. `part` is the region's
+    /// fraction of the limit's rate under the newest policies, however large that limit is.
     #[must_use]
     pub fn changed(self, shape: ReserveShape, part: Fraction, when: ChangeContext) -> Self {
         let keeps_part = when.is_part_held && part >= self.part;
@@ -65,10 +72,12 @@ impl AbsentLevel {
         Self { shape, part, level: after(level, fastest), if_moved: after(self.if_moved, shape.rate()) }
     }
 
-    /// The least that an absent bucket holds if buckets count as refilling at `rate` from the change on.
+    /// The lowest level that an absent bucket can have, assuming that buckets refill at `rate` from the
+    /// change on.
     ///
-    /// The worst one is empty at the change, and expires when the former rate would have filled it. So the
-    /// level stays at what that bucket then holds, until it has caught up. A larger capacity adds no tokens.
+    /// The worst case is a bucket that is empty at the change, and expires when the former rate would have
+    /// filled it. The result is that bucket's level at its expiry. The level does not rise until `rate` would
+    /// have refilled that much. A larger capacity adds no tokens.
     fn worst_bucket(&self, before: Option<InitialLevel>, rate: Rate, when: ChangeContext) -> InitialLevel {
         let (old, ChangeContext { dataset_origin, now, delay, .. }) = (self.shape, when);
         let at_expiry =

@@ -13,25 +13,29 @@ use crate::amount::{Level, Micros, Tokens};
 use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-/// How a charge accounts for debt. The default assumes no debt and allows none.
+/// How a charge treats debt, which is a bucket level below zero. The default assumes no debt and allows none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DebtRule {
     /// The level that must remain after the charge: the overdraft plus the tokens that cover other regions'
     /// debts, minus the debt that this charge may incur.
     pub must_leave: Tokens,
+    /// Set if the charge may spend some of the overdraft: the tokens that `approximate` mode admits beyond
+    /// the limit.
     pub overdraw: Option<Overdraw>,
-    /// If set, the charge fits only a bucket that lacks this much of its capacity. Leases do not change that
-    /// amount, so it shows that a used-up quota has had no refund.
+    /// If set, the charge fits only if at least this much of the bucket's capacity is spent. Leases do not
+    /// change the amount spent, so the test confirms that a used-up quota has had no refund.
     pub spent_min: Option<Tokens>,
     /// If set, the cost is charged even if it does not fit, and the bucket's debt is capped at this amount.
     pub debt_max: Option<Tokens>,
-    /// A refund to a sliding limit frees the slots that were occupied this long ago.
+    /// For a refund to a sliding limit: how long ago the refunded tokens were admitted.
     pub refund_age: Micros,
 }
 
-/// Lets a charge spend some of the overdraft, because the region knows of as many tokens outside its store.
+/// Lets a charge spend some of the bucket's overdraft (extra capacity in `approximate` mode). The region
+/// allows this when it knows of as many unused tokens in the pool or in other regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overdraw {
+    /// The unused tokens that the region knows of outside its store.
     pub tokens: Tokens,
     /// The bucket's capacity when the region counted `tokens`. A lease installed since then may have brought
     /// those tokens into the bucket, and they must not count twice.
@@ -73,8 +77,8 @@ impl BucketCharge {
     }
 }
 
-/// Charges a request to advanced buckets. Returns whether the request is allowed and whether each charge
-/// fits.
+/// Charges a request to buckets that have been refilled to the current time. Returns whether the request is
+/// allowed and whether each charge fits.
 ///
 /// Each charge is checked against the level that earlier charges leave. If an enforced charge does not fit,
 /// only the unconditional charges are taken. Call [`write_off`] afterwards.

@@ -1,4 +1,8 @@
-//! A short copy of a sliding limit's log, which travels with a lease request.
+//! A summary of when the tokens in a sliding limit's log become available again. A region sends it with a
+//! lease request.
+//!
+//! Each admitted token occupies a *slot* of the limit until it leaves the sliding window. A *step* of the
+//! summary is a time, with the number of slots that are free by then.
 
 use crate::amount::{Micros, Tokens};
 use serde::{Deserialize, Serialize};
@@ -7,7 +11,8 @@ use thin_vec::ThinVec;
 /// The most steps in a forecast. A log with no more entries than this is copied exactly.
 const STEPS_MAX: usize = 12;
 
-/// When occupied slots free at the latest, and how many. The times ascend.
+/// When the occupied slots of a sliding limit become free, as pairs of (latest time, number of slots). The
+/// times ascend.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(Micros, Tokens)>", into = "Vec<(Micros, Tokens)>")]
 pub struct Forecast(ThinVec<(Micros, Tokens)>);
@@ -73,6 +78,7 @@ impl Forecast {
     }
 }
 
+/// Merges the two neighbouring steps whose merger postpones slots the least. The first step stays exact.
 fn merge_closest(steps: &mut Vec<(Micros, (Micros, Tokens))>) {
     let delays =
         steps.iter().zip(steps.iter().skip(1)).map(|((earliest, _), (_, (next, _)))| *next - *earliest);

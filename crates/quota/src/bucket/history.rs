@@ -1,4 +1,6 @@
-//! The recent changes of a token bucket's limit, in a cluster with one serving region.
+//! Records the recent changes of a token bucket's limit, in a cluster where only one region serves requests.
+//! Each *step* of this history is the region's reserve (its rate and capacity without a lease) from one
+//! change to the next.
 //!
 //! A store learns of a change only at a bucket's next use. For a bucket that has missed one change, the time
 //! of that change is enough: see [`AbsentBucket::Changed`](super::AbsentBucket). A bucket that has missed
@@ -11,10 +13,12 @@ use crate::amount::Micros;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The most steps of a history. A bucket that is older than all of them keeps its rate until the first.
+/// The most limit changes that a `ReserveHistory` keeps. A bucket that was last written before all of them
+/// refills at its stored rate until the oldest one.
 pub const STEPS_MAX: usize = 16;
 
-/// The reserves that a token bucket has had. Clones are cheap.
+/// The successive reserves (rate and capacity) that a token bucket policy has given the region. Clones are
+/// cheap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReserveHistory {
     /// When the last step began. Like [`AbsentBucket::Changed`](super::AbsentBucket), it is on the daemon's
@@ -23,7 +27,7 @@ pub struct ReserveHistory {
     steps: Arc<[HistoryStep]>,
 }
 
-/// One reserve of a [`ReserveHistory`], which lasts until the next.
+/// One period of a [`ReserveHistory`]: a reserve that was in force until the next step began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryStep {
     /// The time from the start of this step to the start of the history's last step.
@@ -60,12 +64,13 @@ impl ReserveHistory {
 }
 
 impl Bucket {
-    /// Advances a stored bucket that is older than the `history`'s last step to `when`. Call this after
-    /// [`Self::extended`] and before [`Self::load`]. Returns whether the store must write the bucket.
+    /// Refills a stored bucket up to `when`, through each limit change in `history` that it has missed. Call
+    /// this after [`Self::extended`] and before [`Self::load`]. Returns whether the store must write the
+    /// bucket.
     ///
-    /// Daemons hear of a change at different moments, so a bucket may have been written under the step before
-    /// or after that of its time. The bucket therefore follows only steps that were less than half over when
-    /// it was written, and skips steps from before its last capacity move.
+    /// Daemons hear of a change at different moments, so a bucket may have been written under the previous or
+    /// the next reserve. The bucket therefore follows only steps that were less than half over when it was
+    /// written. It also skips steps from before its capacity last moved between the reserve and the pool.
     pub fn catch_up(
         &mut self,
         history: &ReserveHistory,
@@ -87,7 +92,8 @@ impl Bucket {
             let end = until.map_or(when, |until| ClockInterval::at(until.min(when.now)));
             let since =
                 ReserveChangedAt { raised: origin.start, changed: from.is_positive().then_some(from) };
-            // A move has left the bucket without a lease, so only further moves give it the pool's rate.
+            // Moving capacity between reserve and pool has dropped the bucket's lease. So later steps are
+            // applied as moves too, or the bucket would not refill at the pool's rate.
             has_moved |= shape.moves.count != self.shape.moves.count;
             if has_moved {
                 self.follow_move(shape, since.changed, end.now);

@@ -16,7 +16,7 @@ impl Hash for BucketId {
     }
 }
 
-/// The order of the bytes. The derived form calls `memcmp` for each step of a search.
+/// Orders ids by their bytes. The derived form would call `memcmp` for each step of a search.
 impl Ord for BucketId {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {

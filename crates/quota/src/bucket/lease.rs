@@ -1,8 +1,9 @@
-//! Leases and allotments as a bucket holds them.
+//! The lease that a region's stored bucket holds from the pool, and when that lease ends.
 //!
-//! A lease of a token bucket is *tied to liveness*: whenever the store reads the bucket, it moves the lease's
-//! deadline to that of the region's [`Liveness`]. So one write renews all leases. At that deadline a lease
-//! shrinks to its *kept part*, which lasts until the region has been silent for an hour.
+//! All of a region's token bucket leases share one deadline, the region's [`Liveness`]. Whenever the store
+//! (Redis, or memory) reads a bucket, it extends the lease to that deadline. So one write renews all leases.
+//! At the deadline a lease shrinks to its *kept part*, which lasts until the region has been silent for an
+//! hour. A *session* is one daemon's use of the store's data.
 //!
 //! An allotment is a region's tokens of a quota window. Each token exists once per window, so the region may
 //! spend them until the window ends, unless it returns them. Unlike a lease, an allotment does not expire.
@@ -15,17 +16,20 @@ use crate::amount::{Micros, Rate, Tokens};
 use serde::{Deserialize, Serialize};
 use std::num::NonZeroU32;
 
-/// A session's number divided by this is the Raft node id of its region, or 0 if it has none. A restored
-/// cluster has new node ids, so it never inherits a lease that its pool does not count.
+/// The number of store sessions for each Raft node. A session's number divided by this is the Raft node id of
+/// its region, or 0 if it has none. A restored cluster has new node ids, so it never inherits a lease that
+/// its pool does not count.
 pub const SESSIONS_PER_NODE: u64 = 1 << 32;
 
-/// One unbroken stretch of a region's liveness. The leases of an incarnation all end with it.
+/// Numbers a period in which a region renewed its lease deadline without a gap. All leases granted in that
+/// period end with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(NonZeroU32);
 
 impl Incarnation {
-    /// The largest number. A store keeps it in the 21 bits of a double that [`Lease::push`] leaves.
+    /// The largest incarnation number. A store packs it into one double with [`Lease::push`], which leaves 21
+    /// bits.
     pub const MAX: u32 = (1 << 21) - 1;
 
     /// Numbers wrap after [`Self::MAX`]. Incarnations that far apart are months apart, and no lease is
@@ -55,13 +59,14 @@ impl Incarnation {
     }
 }
 
-/// The one deadline of all leases that a region holds in this incarnation.
+/// The deadline that all of a region's leases share. The region extends it by renewing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Liveness {
     pub incarnation: Incarnation,
     /// The deadline, in store time.
     pub until: Micros,
-    /// The first incarnation whose leases still have their kept parts.
+    /// The oldest incarnation whose leases still have their kept parts: the rate and burst that outlast the
+    /// deadline.
     pub keeps_since: Option<Incarnation>,
 }
 
@@ -79,7 +84,8 @@ pub enum LeaseEnd {
     At(Micros),
     /// The lease lasts until this liveness deadline, or a later deadline of the same incarnation.
     WithLiveness(Liveness),
-    /// An allotment lasts as long as its bucket, which expires with the window.
+    /// The lease is an allotment of a quota's tokens. It lasts as long as its bucket, which expires with the
+    /// quota's window.
     WithWindow,
 }
 
@@ -120,7 +126,8 @@ impl LeaseEnd {
 pub struct Lease {
     /// The sequence number of the lease request that this lease answers.
     pub seq: u64,
-    /// Orders the pool's successive updates under one `seq`.
+    /// Numbers the pool's successive updates of this lease under one `seq`, so that an older update is
+    /// ignored.
     pub push: u32,
     /// The cumulative tokens granted under `seq`.
     pub granted: Tokens,
@@ -132,8 +139,9 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// A standing allotment of `tokens`, which answers no lease request. Installing it only stores the
-    /// bucket, whose [shape](super::ReserveShape::with_standing) brings the tokens.
+    /// A standing allotment of `tokens`: quota that a region gets in each new window without a lease request.
+    /// Installing this lease only makes the store write the bucket. The tokens come from the bucket's
+    /// [shape](super::ReserveShape::with_standing).
     #[must_use]
     pub fn standing(tokens: Tokens) -> Self {
         Self { push: 1, granted: tokens, end: LeaseEnd::WithWindow, ..Self::default() }
@@ -145,7 +153,7 @@ impl Lease {
     }
 }
 
-/// The lease installed last, with the burst and rate that the bucket still holds.
+/// The newest lease that was installed in a bucket, with the burst and rate that the bucket still holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InstalledLease {
     pub(super) session: u64,
@@ -158,10 +166,11 @@ pub(super) struct InstalledLease {
     /// The part that outlasts the region's liveness: at most `burst` and `rate`. It grows only when a lease
     /// is installed.
     pub(super) kept: RateAndBurst,
-    /// When the kept part ends. It is recomputed from the region's liveness whenever the bucket is read.
+    /// The store time at which `kept` ends too. It is recomputed from the region's lease deadline whenever
+    /// the bucket is read.
     pub(super) kept_until: Micros,
-    /// The latest deadline that any lease of this session has or can get. After it no stale lease can be
-    /// installed, so the bucket may forget `seq` and `push`.
+    /// The store time until which the bucket must remember `seq` and `push`, to reject stale leases. It is
+    /// the latest deadline that any lease of this session has or can get.
     pub(super) fenced_until: Micros,
 }
 
@@ -179,7 +188,8 @@ impl InstalledLease {
         self.end == LeaseEnd::WithWindow
     }
 
-    /// The lease as `session` sees it. A session inherits any allotment, and the leases of its own node.
+    /// The lease as the daemon with this store `session` may use it, or `None` if it may not. A new session
+    /// inherits any quota allotment, but other leases only from its own Raft node.
     pub(super) fn in_session(self, session: u64) -> Option<Self> {
         if self.session == session {
             return Some(self);
@@ -227,6 +237,6 @@ impl ShrinkTarget {
         keeps_empty_burst: false,
         kept: RateAndBurst::ALL,
     };
-    /// Gives up the whole lease, and keeps what the reserve holds.
+    /// The target that gives up the whole lease, and keeps the tokens that fit in the region's reserve.
     pub const RESERVE: Self = Self { burst: Tokens::ZERO, rate: Rate::ZERO, ..Self::ALL };
 }

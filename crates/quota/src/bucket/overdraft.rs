@@ -1,12 +1,13 @@
-//! Keeps a token bucket's own tokens apart from its overdraft, while either changes.
+//! Adjusts a token bucket's level (token count) when the size of its overdraft changes. The *overdraft* is
+//! extra capacity that lets a region exceed the limit in `approximate` mode.
 //!
-//! A level counts from the bottom of the overdraft, so the region's own tokens are the level less
+//! The level includes the overdraft, so the region's own tokens are the level minus
 //! [`ReserveShape::overdraft`]. A larger overdraft therefore raises the level, and a smaller one lowers it.
 //!
-//! Other regions may have spent the part that a bucket gains, and data loss may have forgotten its use. So
-//! that part is *missing*: it counts in the level, but no request can spend it. Only refill that finds the
-//! bucket full restores it. A store keeps the level without it, and notes how much of the overdraft is
-//! *held*.
+//! Newly gained overdraft may already have been spent, by other regions or before a data loss. It is
+//! therefore *missing*: it counts in the level, but no request can spend it. It becomes spendable only
+//! through refill that would otherwise overflow the bucket. The rest of the overdraft is *held*. A store
+//! writes the level without the missing overdraft, and the held amount beside it.
 
 use super::shape::{EXACT_MAX, ReserveShape};
 use super::state::Bucket;
@@ -19,7 +20,8 @@ impl Bucket {
         self.level.tokens - self.missing
     }
 
-    /// The held overdraft that a store writes with the bucket. `None` if it writes none.
+    /// The part of the overdraft that is not missing, which a store writes with the bucket. `None` unless
+    /// this is a token bucket with an overdraft.
     #[must_use]
     pub fn held_overdraft(&self) -> Option<Tokens> {
         (self.shape.refills() && self.shape.overdraft.is_positive())
@@ -43,8 +45,8 @@ impl Bucket {
         held.min(next.overdraft)
     }
 
-    /// The inverse of [`Self::release_overdraft`]. Tokens beyond the capacity for the region's own tokens
-    /// become held overdraft too.
+    /// The inverse of [`Self::release_overdraft`]: adds the overdraft beyond `held` to the level, as missing.
+    /// Tokens that exceed the bucket's capacity without overdraft count as held overdraft too.
     pub(super) fn restore_overdraft(&mut self, held: Tokens) {
         if self.shape.refills() {
             self.missing = (self.shape.overdraft - held).min(self.cap() - self.level.tokens).or_zero();

@@ -15,6 +15,7 @@ impl RateAndBurst {
     pub const NONE: Self = Self { rate: Rate::ZERO, burst: Tokens::ZERO };
     pub const ALL: Self = Self { rate: Rate::MAX, burst: Tokens::MAX };
 
+    /// Whether the rate or the burst is not zero.
     #[must_use]
     pub fn is_any(self) -> bool {
         self != Self::NONE

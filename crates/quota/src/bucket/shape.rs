@@ -1,4 +1,5 @@
-//! The rate and capacity of a region's reserve, and the bounds on a bucket's amounts and lifetime.
+//! Describes a region's *reserve*: the rate and capacity of a bucket that the region may use without a lease.
+//! Also sets the upper bounds on a bucket's amounts and on its lifetime in the store (Redis, or memory).
 
 use super::slots::SlotExpiry;
 use crate::amount::{Micros, Rate, Tokens};
@@ -13,27 +14,29 @@ pub const KEEP_MAX: Micros = Micros::seconds(100 * 365 * 86_400);
 /// Extra time for which a store keeps every bucket. It exceeds all clock tolerances.
 pub const KEEP_MARGIN: Micros = Micros::seconds(10);
 
-/// A region's bucket without a lease.
+/// The capacity and refill rule of a region's reserve, which is what its bucket has without a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReserveShape {
     pub refill: Refill,
     /// The capacity, including the overdraft.
     pub cap: Tokens,
-    /// The bottom of the capacity, which a charge spends only by an [`Overdraw`](super::Overdraw).
+    /// The part of `cap` that lies beyond the limit, in `approximate` mode. A charge spends it last, and only
+    /// with an [`Overdraw`](super::Overdraw).
     pub overdraft: Tokens,
     pub moves: CapacityMoves,
 }
 
-/// Tells a stored token bucket or sliding limit that capacity has moved between its reserve and the pool, in
-/// a cluster with one serving region. The bucket then keeps its deficit (capacity minus level) and drops its
-/// lease, because the pool starts full.
+/// Lets a stored token bucket or sliding limit detect a *move*: a policy change that shifted capacity between
+/// the region's reserve and the pool, while only one region serves. After a move the bucket keeps its deficit
+/// (capacity minus level) and drops its lease, because the pool starts full.
 ///
 /// All amounts are zero if several regions serve and nothing has ever moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CapacityMoves {
-    /// See [`Policy::moves`](crate::policy::Policy::moves).
+    /// The number of moves so far. See [`Policy::moves`](crate::policy::Policy::moves).
     pub count: u32,
-    /// The pool's burst. A bucket keeps it, to tell at a move whether its limit has shrunk too.
+    /// The pool's burst. A bucket stores it, so that at the next move it can tell whether the whole limit has
+    /// shrunk too.
     pub pool: Tokens,
     /// The pool's rate. Since its limit last changed, a bucket has refilled at this rate plus the reserve's.
     pub rate: Rate,
@@ -44,7 +47,8 @@ pub struct CapacityMoves {
 pub enum Refill {
     /// A token bucket's rate, discounted for clock drift.
     At(Rate),
-    /// A quota's window does not refill. The store adds the `standing` allotment to its bucket once.
+    /// The bucket of a quota window, which does not refill. The store adds `standing` tokens to it once: the
+    /// allotment that the region gets in each window without a lease request.
     Never { standing: Tokens },
     /// A sliding limit gets each token back one span after its use.
     After(SlotExpiry),
@@ -108,12 +112,14 @@ impl ReserveShape {
         matches!(self.refill, Refill::At(_))
     }
 
+    /// How the admitted tokens of a sliding limit expire. `None` for other limits.
     #[must_use]
     pub fn slide(&self) -> Option<SlotExpiry> {
         if let Refill::After(slide) = self.refill { Some(slide) } else { None }
     }
 
-    /// This shape of a window's bucket, with a standing allotment.
+    /// This shape of a quota window's bucket, with `tokens` that the region gets in each window without a
+    /// lease request.
     #[must_use]
     pub fn with_standing(self, tokens: Tokens) -> Self {
         Self { refill: Refill::Never { standing: tokens.or_zero() }, ..self }
@@ -133,12 +139,13 @@ impl ReserveShape {
         if let Refill::At(rate) = self.refill { rate } else { Rate::ZERO }
     }
 
+    /// Whether this is the shape of a fixed quota window, which never refills.
     #[must_use]
     pub fn is_windowed(&self) -> bool {
         matches!(self.refill, Refill::Never { .. })
     }
 
-    /// Clamps the amounts to what the scripts hold exactly.
+    /// Clamps the amounts to what the doubles of the Redis Lua scripts hold exactly.
     #[must_use]
     pub fn clamped(self) -> Self {
         let refill = match self.refill {

@@ -1,5 +1,8 @@
-//! The log of a pooled sliding limit. Each admitted token occupies a *slot* for one span, so a bucket's level
-//! is its capacity less its log. `slots.lua` implements the same logic for Redis.
+//! Logs the admissions of a sliding limit whose capacity regions lease from a pool.
+//!
+//! Each admitted token occupies a *slot* for one *span*, which is the window's length plus a margin for clock
+//! drift. A bucket's level (free tokens) is its capacity minus the occupied slots. `slots.lua` implements the
+//! same logic for Redis.
 
 use super::absent::DatasetOrigin;
 use super::forecast::Forecast;
@@ -11,16 +14,17 @@ use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use thin_vec::ThinVec;
 
-/// The most that a log counts: far above any limit, and exact in Lua's sums.
+/// The most occupied slots that a log counts: far above any limit, and exact in Lua's sums.
 const USED_MAX: Tokens = Tokens(EXACT_MAX / 2);
 
-/// How a store frees the slots of one limit.
+/// How long an admitted token counts against a sliding limit, and how finely the store records that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotExpiry {
-    /// The window, lengthened so that a fast clock frees no slot early.
+    /// How long an admitted token counts: the window's length, plus a margin so that a fast clock frees no
+    /// slot early.
     pub span: Micros,
-    /// The log's time resolution. Admissions within one such interval share an entry, and free with the last
-    /// of them.
+    /// The log's time resolution. Admissions within one such interval share a log entry, and all expire with
+    /// the last of them.
     pub grain: Micros,
 }
 
@@ -43,24 +47,25 @@ impl SlotExpiry {
 pub struct SlotOutcome {
     /// The time until the next slot frees. Zero if none is occupied.
     pub next_free: Micros,
-    /// For a charge that did not fit, the time until it does. Zero if the log has too few slots for that.
+    /// For a charge that did not fit, the time until it does. Zero if freeing all occupied slots would not be
+    /// enough.
     pub until_fits: Micros,
-    /// If the log has too few slots for the charge ever to fit, the time until all of them have freed.
+    /// If freeing all occupied slots would not make the charge fit, the time until all of them are free.
     pub until_empty: Micros,
     /// The part of a refund that found no slot to free.
     pub not_refunded: Tokens,
 }
 
 impl SlotOutcome {
-    /// `lacking` is the time until the charge fits. If negative, it is the negated time until the log is
-    /// empty.
+    /// Decodes a store's answer. `lacking` is the time until the charge fits. If negative, it is the negated
+    /// time until the log is empty.
     #[must_use]
     pub fn new(next_free: Micros, lacking: Micros, not_refunded: Tokens) -> Self {
         Self { next_free, until_fits: lacking.or_zero(), until_empty: (-lacking).or_zero(), not_refunded }
     }
 }
 
-/// One bucket's occupied slots, with at most one entry for each grain of a span.
+/// One bucket's occupied slots, with at most one entry for each interval of `SlotExpiry::grain`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SlotLog {
     /// When slots free in store time, and how many. The times ascend, and the amounts are positive.
@@ -92,8 +97,9 @@ impl SlotLog {
         }
     }
 
-    /// Frees the slots that are due `from` this time on, earliest first, and then those before it, latest
-    /// first. Returns the tokens that found none.
+    /// Frees slots for a refund of `tokens`. It starts with the slots that expire at `from` or later,
+    /// earliest first, and goes on to the earlier ones, latest first. Returns the tokens for which no slot
+    /// was occupied.
     fn refund(&mut self, mut tokens: Tokens, from: Micros) -> Tokens {
         let first = self.entries.partition_point(|(at, _)| *at < from);
         let (before, after) = self.entries.split_at_mut(first);
@@ -106,8 +112,8 @@ impl SlotLog {
         tokens
     }
 
-    /// The time until this many `tokens` have freed, and at least one. If the log has fewer, the time until
-    /// all have, negated.
+    /// The time until `tokens` slots, and at least one, have become free. If fewer are occupied, the negated
+    /// time until all are free.
     fn time_to_free(&self, mut tokens: Tokens, now: Micros) -> Micros {
         for (at, occupied) in &self.entries {
             tokens -= *occupied;
@@ -130,6 +136,8 @@ impl Bucket {
         std::mem::take(&mut self.log)
     }
 
+    /// The inverse of `take_log`: attaches the `log` and `shape`, frees expired slots and recomputes the
+    /// level.
     pub(super) fn with_log(
         mut self,
         log: SlotLog,
@@ -154,7 +162,8 @@ impl Bucket {
         }
     }
 
-    /// Writes a `cost` that was taken to the log. Returns the part of a refund that found no slot.
+    /// Records a charged `cost` in a sliding limit's log, or frees slots if the cost is a refund. Returns the
+    /// part of a refund that found no occupied slot.
     pub fn log(&mut self, cost: Tokens, refund_age: Micros, when: ClockInterval) -> Tokens {
         let Some(slide) = self.shape.slide() else { return Tokens::ZERO };
         let mut not_refunded = Tokens::ZERO;
@@ -186,7 +195,7 @@ impl Bucket {
         Forecast::of(entries.iter().map(|(at, tokens)| (*at - now, *tokens)))
     }
 
-    /// The length of the log.
+    /// The number of entries in a sliding limit's log.
     #[must_use]
     pub fn entries(&self) -> usize {
         self.log.entries.len()

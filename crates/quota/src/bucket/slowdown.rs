@@ -1,17 +1,19 @@
-//! Keeps the stored token buckets of a lowered rate until the new rate has filled them.
+//! Extends the expiry of stored token buckets whose rate has been lowered, until the new rate has filled
+//! them.
 //!
-//! A store drops a bucket once the rate of its last use has filled it, and an absent bucket is full.
+//! A store evicts a bucket once the rate of its last use would have filled it, and treats an evicted bucket
+//! as full. After the rate is lowered, that would be too early.
 
 use super::shape::{KEEP_MARGIN, KEEP_MAX, ReserveShape};
 use super::state::Bucket;
 use crate::amount::{Micros, Rate, Tokens};
 use std::collections::BTreeMap;
 
-/// Maps the rate and capacity of a former reserve to the slowest whole limit (rate and burst) that has
-/// replaced it.
+/// The token bucket limits whose rate has been lowered. Maps the region's former reserve (rate and capacity)
+/// to the slowest whole limit (rate and burst) that has replaced it.
 ///
-/// A stored bucket does not name its policy, so a bucket of another policy with an equal reserve is kept as
-/// long. That changes no answer.
+/// A stored bucket does not name its policy, so a bucket of another policy with an equal reserve is kept just
+/// as long. That changes no decision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slowdowns(BTreeMap<(Rate, Tokens), (Rate, Tokens)>);
 
@@ -48,7 +50,8 @@ impl Slowdowns {
 }
 
 impl Bucket {
-    /// Makes [`Self::keep_until`] follow these `slowdowns`, until the bucket is next loaded.
+    /// Postpones [`Self::keep_until`] if `slowdowns` lists a lowered rate for this bucket. The effect lasts
+    /// until the bucket is next loaded.
     pub fn prolong(&mut self, slowdowns: &Slowdowns, now: Micros) {
         if let Some(lifetime) = slowdowns.lifetime(self.spendable(), self.shape.rate(), self.shape.cap) {
             self.absent_full_at = self.absent_full_at.max(now + lifetime - KEEP_MARGIN);

@@ -1,4 +1,10 @@
-//! The state of one token bucket: refilling, and installing and shrinking leases.
+//! The state of one bucket in a region's store (Redis, or memory): refilling it, and installing and shrinking
+//! its lease.
+//!
+//! The *level* is the number of tokens in the bucket. The *reserve* is the capacity and rate that the region
+//! has without a lease, and a *shape* describes it. An *allotment* is a lease of a quota's tokens. A
+//! *session* is one daemon's use of the store's data. All of a region's token bucket leases share one
+//! deadline, its *liveness*.
 
 use super::absent::{AbsentBucket, DatasetOrigin, ReserveChangedAt};
 use super::lease::{InstalledLease, Lease, LeaseEnd, Liveness, ShrinkTarget, Shrunk};
@@ -31,26 +37,29 @@ impl ClockInterval {
 pub struct Bucket {
     pub(super) shape: ReserveShape,
     pub(super) level: Level,
-    /// The part of a token bucket's level that stands for [missing overdraft](super::overdraft).
+    /// The part of a token bucket's level that requests may not spend, because it is
+    /// [overdraft](super::overdraft) that may have been spent already.
     pub(super) missing: Tokens,
+    /// The store time up to which the bucket has been refilled.
     pub(super) advanced_to: Micros,
     /// The reserve refills only from this time (see [`super::InitialLevel::at`]). A leased rate applies
     /// regardless.
     refills_from: Micros,
     pub(super) lease: Option<InstalledLease>,
     window_end: Option<Micros>,
-    /// See [`DatasetOrigin::absent_full_at`], and [`Self::prolong`].
+    /// The store must not evict the bucket before this time, because an absent bucket would not be full yet.
+    /// See [`DatasetOrigin::absent_full_at`] and [`Self::prolong`].
     pub(super) absent_full_at: Micros,
-    /// The reserve of a quota may have been spent before the store lost its data, at any size that it has
-    /// had in this window. So a change of its size neither adds tokens nor removes them.
-    /// A sliding limit's reserve is lost for one span.
+    /// Whether the reserve counts as spent, because the store has lost data. A quota's reserve may have been
+    /// spent at any size that it has had in this window, so resizing it neither adds nor removes tokens. A
+    /// sliding limit's reserve counts as spent for one window length after the loss.
     pub(super) is_reserve_lost: bool,
-    /// The occupied slots. Used only if the shape is that of a sliding limit.
+    /// The recent admissions of a sliding limit. Unused for other limits.
     pub(super) log: SlotLog,
 }
 
 impl Bucket {
-    /// A `stored` or absent bucket, advanced to `when`.
+    /// Takes the `stored` bucket, or creates one if the store has none, and refills it up to `when`.
     #[must_use]
     pub fn load(
         mut stored: Option<Self>,
@@ -81,13 +90,14 @@ impl Bucket {
         let usable = bucket.usable_shape(shape, dataset_origin, when.now);
         bucket.advance((usable, dataset_origin.since(initial)), session, when);
         bucket.take_standing(standing, session, when);
-        // The lease of a removed policy is returned under an empty shape. Requests in flight still bring the
-        // sliding one, and must find their slots occupied.
+        // When a sliding policy is removed, its lease is returned under an empty shape. Keep the log even
+        // then: requests in flight still use the sliding shape, and must see the earlier admissions.
         Self { log, ..bucket }
     }
 
-    /// Gives a window's bucket its standing allotment of `tokens`, unless the bucket has an allotment or may
-    /// have spent one before a data loss.
+    /// Adds `tokens` to a quota window's bucket as its standing allotment, which the region gets in each
+    /// window without a lease request. Does nothing if the bucket has an allotment, or may have spent one
+    /// before a data loss.
     pub fn take_standing(&mut self, tokens: Tokens, session: u64, when: ClockInterval) {
         let may_be_spent = self.is_reserve_lost && !planted(Bug::StandingAfterLoss);
         if tokens.is_positive() && self.lease.is_none() && !may_be_spent {
@@ -97,8 +107,8 @@ impl Bucket {
         }
     }
 
-    /// Extends the stored lease to the deadline of the region's `liveness`, if the lease ends with that. Call
-    /// this on a stored bucket before [`Self::load`].
+    /// Extends the stored lease to the region's current lease deadline, `liveness`, if the lease is tied to
+    /// that deadline. Call this on a stored bucket before [`Self::load`].
     #[must_use]
     pub fn extended(mut self, liveness: Option<Liveness>) -> Self {
         let (Some(lease), Some(live)) = (&mut self.lease, liveness) else { return self };
@@ -153,8 +163,9 @@ impl Bucket {
         bucket
     }
 
-    /// The shape to advance under. Until its dataset starts, the reserve may still be full on a replaced
-    /// server, so a lease must not fill the reserve's capacity here.
+    /// The part of the reserve `shape` that the bucket may use at `now`. Before the store's data officially
+    /// starts, a replaced Redis server may still hold the full reserve. Until then a leased bucket gets no
+    /// reserve capacity, so that the lease cannot fill it a second time.
     #[must_use]
     pub fn usable_shape(
         &self,
@@ -166,12 +177,14 @@ impl Bucket {
         if is_early { ReserveShape { cap: Tokens::ZERO, ..shape } } else { shape }
     }
 
-    /// The shape under which to load this stored bucket for a decision that requested the shape `asked`.
+    /// The shape under which to load this stored bucket, when a request's daemon has passed the shape
+    /// `asked`.
     ///
-    /// A daemon that has yet to hear of a [move](super::CapacityMoves) must not undo it: that would drop a
-    /// lease that the pool counts. It keeps its own overdraft, by which it reads the answer. The reserve of a
-    /// sliding limit is not stored, so such a daemon has only the lease. The lease loop is never behind, so
-    /// its calls take any count.
+    /// A daemon that has yet to hear of a [capacity move](super::CapacityMoves) between reserve and pool must
+    /// not undo the move: that would drop a lease that the pool counts. It gets the stored shape, but with
+    /// its own overdraft, which it needs to interpret the answer. A sliding limit's reserve is not stored, so
+    /// there such a daemon gets only the lease. The task that requests leases is never out of date, so its
+    /// calls need no such check.
     #[must_use]
     pub fn shape_for_decision(&self, asked: ReserveShape) -> ReserveShape {
         let is_behind = asked.moves.count < self.shape.moves.count && self.leased() != Default::default();
@@ -188,11 +201,11 @@ impl Bucket {
         }
     }
 
-    /// Advances the bucket to `when` under `shape` and `session`.
+    /// Refills the bucket up to `when`, and switches it to the reserve `shape` and to this `session`.
     ///
-    /// The bucket refills at both rates until the lease ends. It is then clipped to the lease's kept part,
-    /// and at last to the reserve. A lease of another Raft node is void, and time that runs backwards has no
-    /// effect.
+    /// The bucket refills at the reserve's rate plus the leased rate until the lease ends. It is then clipped
+    /// to the part of the lease that outlasts the deadline, and later to the reserve alone. A lease of
+    /// another Raft node is void, and time that runs backwards has no effect.
     ///
     /// If the shape has changed at an unknown time, the elapsed time counts at the lower rate and the lower
     /// capacity. A bucket that was idle through several changes must [catch up](Self::catch_up) first.
@@ -254,13 +267,15 @@ impl Bucket {
         self.restore_overdraft(held);
     }
 
-    /// Applies a capacity move. The bucket keeps its deficit (capacity minus level) under the new shape: see
-    /// [`CapacityMoves`](super::CapacityMoves). If the limit has shrunk too, it keeps its tokens instead,
-    /// with those of the burst that the region had not leased.
+    /// Applies a policy change that moved capacity between the reserve and the pool: see
+    /// [`CapacityMoves`](super::CapacityMoves). The bucket keeps its deficit (capacity minus level) under the
+    /// new shape. If the limit has shrunk too, it keeps its tokens instead, plus the pool's burst that the
+    /// region had not leased.
     ///
-    /// A move leaves the whole rate as it is. So the bucket has refilled at its stored rate until its limit
-    /// changed, and at the new whole rate since. Without that time it gets the larger part that is known. The
-    /// pool has forgotten the lease, and it does not matter when that would have ended.
+    /// A move does not change the limit's total rate. So the bucket refills at its stored rate until
+    /// `changed_at`, and at the new total rate after that. If that time is unknown, it refills at its stored
+    /// rate or the new reserve's, whichever is higher. The lease's deadline is ignored, because the pool has
+    /// forgotten the lease.
     pub(super) fn follow_move(&mut self, shape: ReserveShape, changed_at: Option<Micros>, now: Micros) {
         self.advanced_to = self.advanced_to.max(self.refills_from.min(now));
         if let Some(at) = changed_at {
@@ -280,7 +295,8 @@ impl Bucket {
         self.restore_overdraft(Tokens::ZERO);
     }
 
-    /// Refills with the lease until `end`, and shrinks it to its `rest` if that time has come.
+    /// Refills the bucket, including the leased rate, up to `end` at most. If `end` has passed, shrinks the
+    /// lease to `rest`.
     fn run_lease(
         &mut self,
         (rate, cap): (Rate, Tokens),
@@ -322,7 +338,7 @@ impl Bucket {
         self.is_reserve_lost
     }
 
-    /// The store time from which the reserve refills. That of an empty bucket may lie in the future.
+    /// The store time from which the reserve refills. For an empty bucket it may lie in the future.
     #[must_use]
     pub fn refills_from(&self) -> Micros {
         self.refills_from
@@ -346,7 +362,7 @@ impl Bucket {
         self.lease.map_or_else(Default::default, |lease| (lease.rate, lease.burst))
     }
 
-    /// Whether the bucket holds leased rate or burst that lasts as long as the region's liveness.
+    /// Whether the bucket holds leased rate or burst that ends at the region's shared lease deadline.
     #[must_use]
     pub fn has_liveness_lease(&self) -> bool {
         self.lease.is_some_and(|lease| lease.end.is_tied_to_liveness()) && self.leased() != Default::default()
@@ -370,8 +386,8 @@ impl Bucket {
         self.lease.map_or_else(Default::default, |lease| (lease.burst, lease.end.deadline()))
     }
 
-    /// The shrink target that applies at `when`. Once the lease's deadline has passed, `hold` is capped to
-    /// its kept part.
+    /// The shrink target that applies at `when`. That is `hold`, capped to the rate and burst in `hold.kept`
+    /// once the lease's deadline has passed.
     #[must_use]
     pub fn effective_target(&self, hold: ShrinkTarget, when: ClockInterval) -> ShrinkTarget {
         match self.lease.is_some_and(|lease| lease.end.deadline() <= when.late) {
@@ -476,13 +492,15 @@ impl Bucket {
         self.lease.map_or(full, |lease| full.max(lease.fenced_until)) + KEEP_MARGIN
     }
 
-    /// Keeps at most `keep` tokens of a quota, returns the rest (reserve included), and fences lease requests
-    /// older than `seq`.
+    /// Shrinks a quota's bucket to at most `keep` tokens, and returns the rest (reserve included) for the
+    /// pool. The bucket then ignores answers to lease requests older than `seq`.
     ///
-    /// [`Shrunk::burst`] is the region's net allotment, negative if it has returned part of its reserve.
+    /// [`Shrunk::burst`] is the region's net allotment: all tokens allotted minus all returned. It is
+    /// negative if the region has returned part of its reserve.
     ///
-    /// A bucket without an allotment is new or has expired early. It starts from the total that the pool has
-    /// `counted` and gets none of those tokens, so the pool never takes a forgotten allotment for a return.
+    /// A bucket without an allotment is new or has expired early. It adopts the net allotment that the pool
+    /// has `counted`, but gets none of those tokens. So the pool never mistakes a forgotten allotment for a
+    /// return.
     pub fn shrink_allotment(
         &mut self,
         keep: Tokens,
@@ -510,7 +528,8 @@ impl Bucket {
         Shrunk { returned, burst: allotment.burst, rate: Rate::ZERO }
     }
 
-    /// Removes tokens that the pool has got back, even if that leaves a debt. An allotment falls by as much.
+    /// Removes `tokens` that have been returned to the pool, even if that leaves a debt. A quota's net
+    /// allotment falls by as much.
     pub fn give_up(&mut self, tokens: Tokens) {
         self.level.tokens = (self.level.tokens - tokens).max(Tokens(-EXACT_MAX));
         if let Some(allotment) = self.lease.as_mut().filter(|lease| lease.is_allotment()) {
@@ -529,6 +548,7 @@ impl Bucket {
     }
 }
 
+/// Adds two amounts, capped at what Lua's doubles hold exactly.
 pub(super) fn cap_sum(a: Tokens, b: Tokens) -> Tokens {
     (a + b).min(Tokens(EXACT_MAX))
 }

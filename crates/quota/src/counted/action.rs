@@ -1,4 +1,5 @@
-//! The operations that a charge can perform on a counted limit.
+//! The operations that a charge can perform on a *counted* limit: a sliding window, a sliding log, or a limit
+//! on permits (concurrency slots).
 
 use crate::amount::Micros;
 
@@ -16,7 +17,7 @@ pub enum CountAction {
     Count,
     /// Acquires permits under this id.
     Acquire(PermitId),
-    /// Extends the permits with this id for another span.
+    /// Extends the permits with this id by another lifetime.
     Renew(PermitId),
     /// Releases the permits with this id.
     Release(PermitId),

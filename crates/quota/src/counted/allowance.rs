@@ -1,4 +1,8 @@
-//! How much of a counted limit a region may use at a given time.
+//! How much a region may use, at a given time, of a *counted* limit: a sliding window, a sliding log, or a
+//! limit on permits (concurrency slots).
+//!
+//! The *span* is the window's length or a permit's lifetime. The *store* is the region's Redis, or memory.
+//! The *reserve* is the part of a limit that the region may use without a lease.
 
 use crate::amount::Micros;
 use crate::bucket::{Bucket, ClockInterval, DatasetOrigin};
@@ -8,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// A new permit lasts at least its full lifetime divided by this.
 const NEW_LIFETIME_DIVISOR: i64 = 4;
 
-/// A region's share of a counted limit.
+/// A region's share of a sliding window, sliding log or concurrency limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allowance {
     /// The most tokens within any span, or the most concurrent permits.
@@ -20,7 +24,8 @@ pub struct Allowance {
     /// A temporary ceiling on `limit`. It accounts for usage by other regions, or usage that this region's
     /// store lost.
     pub cap: i64,
-    /// How long lost usage may still count, if that is longer than `span`.
+    /// How long usage that the store has lost may still count against the limit, if that is longer than
+    /// `span`.
     pub loss_span: Micros,
     /// If set, usage that the store has lost counts as zero, instead of blocking the allowance.
     pub forgives_loss: bool,
@@ -54,7 +59,8 @@ impl Allowance {
         Self { leased: self.leased.map(|_| LeasedPermits { permits, ..leased }), ..self }
     }
 
-    /// The part of the `leased` permits that fits beside the reserve.
+    /// How many of the `leased` permits the region may use, so that reserve plus lease stays within the whole
+    /// limit.
     pub(super) fn usable_of(&self, leased: i64) -> i64 {
         self.whole.map_or(leased, |whole| leased.min(whole.saturating_sub(self.limit).max(0)))
     }
@@ -106,7 +112,7 @@ pub struct LeasedPermits {
 }
 
 impl LeasedPermits {
-    /// Reads the lease of an advanced bucket.
+    /// Reads the leased permits from a bucket that has been advanced to the current time.
     #[must_use]
     pub fn of(bucket: &Bucket) -> Self {
         let (burst, until) = bucket.lease_burst_and_deadline();

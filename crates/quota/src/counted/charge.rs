@@ -1,4 +1,6 @@
-//! Charges a request to counted limits, all or nothing.
+//! Charges a request, all or nothing, to its *counted* limits: sliding windows, sliding logs and limits on
+//! permits (concurrency slots). An *unconditional* charge is counted even if it does not fit or the request
+//! is denied.
 //!
 //! [`check`] and [`CheckedCharges::commit`] are separate steps, because a token bucket of the same request
 //! may still deny it.
@@ -13,7 +15,7 @@ use crate::bucket::ClockInterval;
 /// One charge of a request against a counted limit.
 #[derive(Clone, Copy, Debug)]
 pub struct CountedCharge {
-    /// An index into the request's counts.
+    /// The index of the charged bucket among the request's `CountState`s.
     pub bucket: usize,
     /// The cost, in whole tokens.
     pub cost: i64,
@@ -29,7 +31,8 @@ pub struct CountedCharge {
 pub struct CountOutcome {
     /// True if the cost fits, or the renewal or release is accepted, regardless of the other charges.
     pub fits: bool,
-    /// The allowance left afterwards. A negative value is the debt before any write-off.
+    /// The tokens or permits left after the charge. A negative value is the debt, before any excess debt is
+    /// forgiven.
     pub remaining: i64,
     /// The usage after the charge: the tokens in the window, or the permits in use.
     pub used: i64,
@@ -53,8 +56,10 @@ pub struct CheckedCharges {
     /// For each charge, whether it fits and the time until it does.
     fits: Vec<(bool, Option<Micros>)>,
     not_refunded: Vec<i64>,
+    /// Each bucket's usage if the request is allowed.
     drafts: Vec<DraftUsage>,
-    /// The drafts to commit if the request is denied. `None` if there is no unconditional charge.
+    /// Each bucket's usage if the request is denied, when only the unconditional charges count. `None` if
+    /// there is no unconditional charge.
     denied: Option<Vec<DraftUsage>>,
 }
 
@@ -67,6 +72,7 @@ struct DraftUsage {
     stored: i64,
     /// Usage added by this request.
     added: i64,
+    /// Whether any charge has changed this usage, so that it must be written.
     touched: bool,
     /// True if the commit must clear the carried usage.
     clears_carried: bool,
@@ -107,8 +113,8 @@ impl DraftUsage {
     }
 }
 
-/// Checks a request's charges against advanced counts, each against the usage that earlier charges leave.
-/// Nothing changes until [`CheckedCharges::commit`].
+/// Checks a request's charges against `counts`, which must be advanced to the current time. Each charge sees
+/// the usage that earlier charges leave. Nothing changes until [`CheckedCharges::commit`].
 #[must_use]
 pub fn check(
     counts: &[(CountState, Allowance)],

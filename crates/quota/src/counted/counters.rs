@@ -15,10 +15,11 @@ use crate::amount::Micros;
 /// The fixed-point scale of weights. Its product with a limit, or with a span in time units, stays below
 /// 2^53.
 const WEIGHT_SCALE: i64 = 1 << 20;
-/// The most time units in a span. Longer spans use longer units.
+/// The most time units into which the window's length is divided for weighting. Longer windows use longer
+/// units.
 const UNITS_MAX: i64 = 1 << 32;
 
-/// One bucket's counters.
+/// One bucket's admitted tokens in the current and the previous fixed window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// The store time at which the current window began.
@@ -80,7 +81,7 @@ impl Counters {
     }
 }
 
-/// The longest remainder of a window at which the previous window's `counted` weighs at most `target`.
+/// How long before the current window ends the previous window's count, `counted`, has decayed to `target`.
 fn time_left_for_weight(counted: i64, target: i64, span: Micros) -> Micros {
     if counted <= target {
         return span;

@@ -1,4 +1,5 @@
-//! The algorithms of counted limits.
+//! The algorithms of *counted* limits, which record admissions instead of refilling: sliding windows, sliding
+//! logs and permits (concurrency slots).
 
 use crate::amount::{Micros, TOKENS_MAX};
 use crate::bucket::BucketId;
@@ -22,8 +23,8 @@ pub enum CountKind {
 }
 
 impl CountKind {
-    /// The algorithm and span of the policy's limit, or `None` if that is not counted. The span of permits is
-    /// their [`stored_ttl`].
+    /// The algorithm of the policy's limit and its span (window length), or `None` if the limit is not a
+    /// counted one. For permits the span is their [`stored_ttl`].
     #[must_use]
     pub fn of(policy: &Policy) -> Option<(Self, Micros)> {
         match &policy.limit {

@@ -1,5 +1,5 @@
-//! Strict permits: each region issues permits on its own, yet all regions together never have more than N in
-//! use.
+//! Concurrency limits in `strict` mode. Each region issues permits (concurrency slots) on its own, yet all
+//! regions together never have more than the limit N in use.
 //!
 //! A permit limit is divided like any other, into reserves and a pool. A lease of permits is pure capacity: a
 //! burst without rate or tokens. Returned or expired capacity is free at once, because permits are never
@@ -64,7 +64,8 @@ use quorate_bugs::{Bug, planted};
 /// The result of [`shrink`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShrunkPermits {
-    /// The amount to report as held: the lease, or the usage above the reserve if that is larger.
+    /// The permits that the region reports to the pool as held: its lease, or its usage above the reserve if
+    /// that is larger.
     pub held: Tokens,
     /// The permits that the region can still issue.
     pub available: Tokens,
@@ -95,7 +96,7 @@ pub fn shrink(
     }
 }
 
-/// The permits that a region can still issue from an advanced bucket.
+/// The permits that a region can still issue. `bucket` must be advanced to the current time.
 #[must_use]
 pub fn available(bucket: &Bucket, count: &CountState, allowance: &Allowance, now: Micros) -> Tokens {
     let capacity =

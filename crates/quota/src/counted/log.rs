@@ -1,4 +1,5 @@
-//! Sliding logs record the time of every admission, so the limit holds exactly in any span.
+//! Sliding logs record the time of every admission, so the limit holds exactly in any *span*: a period of the
+//! window's length.
 //!
 //! Simultaneous admissions share an entry, and there are never more entries than the limit has tokens.
 //! Entries carry running sums, so a binary search finds both the usage and the wait.
@@ -44,7 +45,8 @@ impl SlidingLog {
         self.entries.get(last).map_or(span, |entry| entry.at + span - now)
     }
 
-    /// Keeps the oldest `stored` tokens of live usage, then appends `added`. Timestamps never decrease.
+    /// Drops expired admissions, refunds all but the oldest `stored` tokens of the rest, and appends `added`
+    /// tokens. Timestamps never decrease.
     pub(super) fn update(&mut self, stored: i64, added: i64, span: Micros, when: ClockInterval) {
         self.entries.drain(..self.first_live(span, when.now));
         let sum = self.entries.front().map_or(0, |oldest| oldest.before.saturating_add(stored));

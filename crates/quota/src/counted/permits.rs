@@ -1,4 +1,4 @@
-//! Tracks the permits in concurrent use.
+//! Tracks the permits (concurrency slots) of one bucket that are in use.
 //!
 //! Every permit expires unless its holder renews it, so a crashed holder's permits become free again.
 

@@ -1,4 +1,5 @@
-//! The stored state of a counted limit, with one interface to its three algorithms.
+//! The stored state of a *counted* limit, with one interface to its three algorithms: sliding window, sliding
+//! log and permits (concurrency slots). The *span* is the window's length, or a permit's lifetime.
 
 use super::allowance::Allowance;
 use super::counters::Counters;
@@ -51,7 +52,7 @@ impl CountState {
         }
     }
 
-    /// The number of entries that occupy memory.
+    /// The number of log entries or permit ids that the state holds in memory.
     #[must_use]
     pub fn entries(&self) -> usize {
         match self {
@@ -109,8 +110,8 @@ impl CountState {
         allowance.wait(cost, when, |target| self.until_at_most(target, stored, allowance.span, when.now))
     }
 
-    /// Forgives the part of a counted `cost` that is debt beyond `debt_max`, and returns whether there was
-    /// any. Earlier use stays, however far the limit has been lowered below it.
+    /// Forgives the part of a just-counted `cost` that takes the debt beyond `debt_max`, and returns whether
+    /// there was any. Earlier usage is never forgiven, even if the limit has been lowered far below it.
     pub(super) fn write_off(
         &mut self,
         cost: i64,

@@ -1,8 +1,9 @@
-//! Starting credits that customers keep, although their policy or plan now offers less.
+//! Lets existing customers keep their prepaid starting credit when their policy or plan lowers it.
 //!
-//! Lowering one must not visit every customer. So the former offer is noted once, with the revision of the
-//! customers, and holds for the entries of that time. A customer gets a note of its own only when its entry
-//! changes.
+//! Lowering a starting credit must not visit every customer. So the former amount, an *offer*, is recorded
+//! once for the plan, with the current revision of the customers table. It applies to every customer whose
+//! record is no newer than that revision. When a customer's record changes, the amount is recorded for that
+//! customer individually.
 
 use super::{Customer, CustomerId, SharedMap, pieces};
 use crate::limit::Amount;
@@ -12,7 +13,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// The most former offers of one plan. Beyond that the oldest two become one, in the customers' favour.
+/// The most former starting credits that are remembered for one plan. Beyond that the oldest two are merged,
+/// keeping the larger amount.
 const OFFERS_MAX: usize = 64;
 
 /// A plan's name, or `None` for the customers without one.
@@ -34,17 +36,19 @@ pub enum CreditOwner {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptCredits(Arc<BTreeMap<Arc<str>, PolicyCredits>>);
 
+/// The starting credits that are kept under one prepaid policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PolicyCredits {
     /// Each plan's former starting credits: oldest first, and each smaller than the one before.
     offers: SharedMap<Plan, Vec<FormerOffer>>,
+    /// The starting credits that individual customers keep.
     customers: SharedMap<CustomerId, u64>,
 }
 
 /// A starting credit that a plan offered before it was lowered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FormerOffer {
-    /// The offer applies to customers whose entry has this revision or an earlier one.
+    /// The credit applies to customers whose record has this revision or an earlier one.
     until: u64,
     credit: u64,
 }
@@ -74,8 +78,9 @@ impl KeptCredits {
         }
     }
 
-    /// Records for one customer the credit that former offers gave its `former` entry. Call this when the
-    /// entry is replaced or dropped, since offers apply by the entry's revision.
+    /// Records for one customer the starting credit that it had through its plan's former offers. Call this
+    /// when the customer's `former` record is replaced or dropped, because those offers apply only to older
+    /// records.
     pub(super) fn carry_over(&mut self, id: CustomerId, former: &Customer) {
         if self.0.values().any(|kept| kept.offered_to(former) > kept.own(id)) {
             Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.offered_to(former)));
@@ -86,6 +91,7 @@ impl KeptCredits {
         Arc::make_mut(&mut self.0).values_mut().for_each(|kept| _ = kept.customers.remove_cow(&id));
     }
 
+    /// The credits that individual customers in `ids` keep.
     pub(super) fn own_within(&self, ids: &RangeInclusive<CustomerId>) -> OwnCredits {
         let each = self
             .0
@@ -102,6 +108,7 @@ impl KeptCredits {
         }
     }
 
+    /// A copy with only the plans' former offers, without the credits of individual customers.
     pub(super) fn without_own(&self) -> Self {
         let mut offers = Self::default();
         offers.set_offers(self);
@@ -123,6 +130,7 @@ impl PolicyCredits {
         self.customers.get(&id).copied().unwrap_or(0)
     }
 
+    /// The former starting credit that the customer keeps through its plan, or 0.
     fn offered_to(&self, customer: &Customer) -> u64 {
         let offers = customer.terms.as_ref().and_then(|terms| self.offers.get(&terms.plan));
         offers

@@ -1,4 +1,5 @@
-//! Cuts a [`Customers`] into pieces, and brings a copy of it up to date piece by piece.
+//! Splits the [`Customers`] table into *pieces*, so that a copy of the table can be updated one piece at a
+//! time. A piece holds the data of one range of customer ids.
 
 use super::credits::OwnCredits;
 use super::{Adjustment, Customer, CustomerId, Customers, EntryChange, KeptCredits, SharedMap};
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
-/// The most entries that a piece has on average, which is about 36 kB.
+/// The upper bound on the average number of customers and adjusted buckets in a piece. That many take about
+/// 36 kB.
 const ENTRIES_PER_PIECE: usize = 1_024;
 
 /// Divides the customers' ids into equal ranges. Ids are hashes, so the pieces are about equally large.
@@ -20,8 +22,8 @@ impl IdRanges {
         Self(u128::try_from(pieces).unwrap_or(1).max(1))
     }
 
-    /// The ranges for a map of this size. Their number is a power of two, so it changes only when the map has
-    /// doubled.
+    /// The id ranges for a customers table of this size. Their number is a power of two, so it changes only
+    /// when the table has doubled.
     #[must_use]
     pub fn of(customer_map: &Customers) -> Self {
         Self::new(
@@ -38,7 +40,7 @@ impl IdRanges {
         usize::try_from(self.0).unwrap_or(1)
     }
 
-    /// The piece that a change is in. `None` if it changes only the [`CustomersHeader`].
+    /// The index of the piece that `change` affects. `None` if it changes only the [`CustomersHeader`].
     #[must_use]
     pub fn piece_of(self, change: &EntryChange) -> Option<usize> {
         let id = match change {
@@ -56,7 +58,8 @@ impl IdRanges {
     }
 }
 
-/// The entries, adjustments and kept credits of one range of customer ids, sorted by id.
+/// The customer records, top-ups, limit overrides and kept starting credits of one range of customer ids,
+/// sorted by id.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Piece {
     customers: Vec<(CustomerId, Arc<Customer>)>,
@@ -64,7 +67,8 @@ pub struct Piece {
     credits: OwnCredits,
 }
 
-/// The part of `Customers` that is in no piece: the revision and the plans' former offers.
+/// The part of the `Customers` table that is in no piece: its revision, and the plans' former starting
+/// credits.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CustomersHeader {
     revision: u64,
@@ -121,7 +125,7 @@ pub(super) fn entries<K: Ord + Copy, V: Clone>(
     map.range::<K, _>(keys).map(|(key, value)| (*key, value.clone())).collect()
 }
 
-/// Makes `sorted` the only entries with these `keys`.
+/// Replaces all of the map's entries in the range `keys` with `sorted`.
 pub(super) fn replace<K: Ord + Copy, V: Clone + PartialEq>(
     map: &mut SharedMap<K, V>,
     keys: RangeInclusive<K>,

@@ -1,14 +1,14 @@
-//! Changes of one customer that have a date.
+//! Scheduled changes to one customer's *terms*: its plan, anchor (billing date), suspension and own limits.
 //!
-//! A change sets some fields, now or later, and for good or until a time. The customer has its *lasting*
-//! terms, with the *running* changes on top: those that have begun, and will be taken back. Where two changes
-//! meet in a field, the one that was made later wins:
+//! A change sets some of these fields, now or later, and permanently or until an end time. A *running* change
+//! has begun and will be reverted. The *lasting* terms are those without the running changes. If two changes
+//! set the same field, the one that was made later wins:
 //!
 //! | the later one is | the earlier one |
 //! | --- | --- |
-//! | made at once and for good | loses the field |
-//! | running | is hidden until that ends. If it comes due meanwhile, it changes what that goes back to. |
-//! | due, and for good | loses the field if it is running, and otherwise still comes |
+//! | immediate and permanent | loses the field |
+//! | running | is hidden until the later one ends. If due meanwhile, it sets the value to revert to. |
+//! | due, and permanent | loses the field if it is running, and otherwise still takes effect when due |
 
 use super::{CustomerTerms, Plan};
 use crate::amount::Micros;
@@ -31,7 +31,7 @@ pub enum Setting {
 }
 
 impl Setting {
-    /// Identifies the field, and orders it among the others.
+    /// A key that identifies the field which this setting sets. Settings are sorted by it.
     fn field(&self) -> (u8, &str) {
         match self {
             Self::Plan(_) => (0, ""),
@@ -76,7 +76,8 @@ impl Setting {
 }
 
 impl CustomerTerms {
-    /// The values of these terms in the fields that differ from `before`, and in the `named` fields.
+    /// These terms as a list of settings, limited to the fields that differ from `before` or occur in
+    /// `named`.
     #[must_use]
     pub fn settings(&self, before: &Self, named: &[Setting]) -> Vec<Setting> {
         let limits = self.limits.iter().chain(&before.limits);
@@ -99,12 +100,12 @@ fn sorted(mut settings: Vec<Setting>) -> Vec<Setting> {
 pub struct ScheduledChange {
     /// The change's number, or 0 until the pool has assigned one.
     pub id: u64,
-    /// When the change begins. `None` once it is running.
+    /// When the change begins. `None` once it has begun and only waits to be reverted.
     pub at: Option<Micros>,
     /// When the change is reverted. `None` if it is permanent.
     pub until: Option<Micros>,
     /// Whether the change's next time (`at`, else `until`) is the end of the customer's current billing
-    /// period. Restarting the customer brings that time forward.
+    /// period. Restarting that period early brings the time forward.
     pub awaits_period_end: bool,
     /// The fields to set, in the order of [`CustomerTerms::settings`].
     pub settings: Vec<Setting>,
@@ -117,11 +118,13 @@ impl ScheduledChange {
         self.at.or(self.until).unwrap_or_default()
     }
 
+    /// Whether the change has begun, and waits to be reverted.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.at.is_none()
     }
 
+    /// Whether both changes have the same times and settings.
     fn is_like(&self, other: &Self) -> bool {
         (self.at, self.until, &self.settings) == (other.at, other.until, &other.settings)
     }
@@ -132,7 +135,7 @@ impl ScheduledChange {
 pub struct Scheduled {
     /// The changes, in the order in which they were made.
     changes: Vec<ScheduledChange>,
-    /// The lasting values of the fields that running changes hide.
+    /// The permanent values of the fields that temporary changes currently override.
     hidden: Vec<Setting>,
 }
 
@@ -162,13 +165,13 @@ impl Scheduled {
         self.changes.iter().map(ScheduledChange::due).min()
     }
 
-    /// The plans that the customer may get.
+    /// The names of the plans that these changes will give the customer, or revert it to.
     pub fn plans(&self) -> impl Iterator<Item = &Arc<str>> {
         let settings = self.changes.iter().flat_map(|change| &change.settings).chain(&self.hidden);
         settings.filter_map(|setting| if let Setting::Plan(plan) = setting { plan.as_ref() } else { None })
     }
 
-    /// The customer's `terms` without the running changes.
+    /// The customer's permanent terms: `terms` with all temporary changes reverted.
     #[must_use]
     pub fn lasting(&self, terms: &CustomerTerms) -> CustomerTerms {
         let mut lasting = terms.clone();
@@ -176,7 +179,8 @@ impl Scheduled {
         lasting
     }
 
-    /// This schedule's changes, each reduced to the settings that `next` has dropped from it.
+    /// What the schedule `next` has dropped from this one: each affected change, with only its dropped
+    /// settings.
     pub fn lost_in<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = ScheduledChange> + 'a {
         self.changes.iter().filter_map(|change| {
             let (mut lost, kept) = (change.clone(), next.changes.iter().find(|kept| kept.id == change.id));
@@ -205,7 +209,8 @@ impl Scheduled {
         self.tidy();
     }
 
-    /// Adds a change, which alters the `terms` unless it has an `at`. Repeating it changes nothing.
+    /// Adds a change, and applies it to `terms` at once unless it has a start time (`at`). Adding the same
+    /// change again has no effect.
     pub fn add(&mut self, change: ScheduledChange, terms: &mut CustomerTerms) {
         let meets = |old: &&ScheduledChange| old.settings.iter().any(|own| own.is_among(&change.settings));
         if self.changes.iter().rfind(meets).is_some_and(|last| last.is_like(&change)) {
@@ -216,7 +221,8 @@ impl Scheduled {
             let both_run = old.is_running() && change.is_running();
             let is_covered =
                 (old.at, old.until) == (change.at, change.until) || both_run && old.until <= change.until;
-            // The same value with another end moves that end, also to an earlier time.
+            // If the new change sets the same value, its end replaces the old change's end, even if it is
+            // earlier.
             old.settings.retain(|own| {
                 !(is_covered && own.is_among(&change.settings) || both_run && change.settings.contains(own))
             });
@@ -237,7 +243,8 @@ impl Scheduled {
         true
     }
 
-    /// Begins or ends the first change that is due by `now`, and returns it as it was.
+    /// Begins or reverts the earliest change that is due by `now`. Returns the change as it was before this
+    /// step.
     pub fn step(&mut self, terms: &mut CustomerTerms, now: Micros) -> Option<ScheduledChange> {
         let mut lasting = self.lasting(terms);
         // An end comes before a beginning at the same time.
@@ -275,7 +282,7 @@ impl Scheduled {
         }
     }
 
-    /// Numbers the new changes after `last_id`, and returns them.
+    /// Assigns ids after `last_id` to the changes that have none yet, and returns those changes.
     pub fn number(&mut self, last_id: &mut u64) -> Vec<ScheduledChange> {
         let numbered = self.changes.iter_mut().filter(|change| change.id == 0).map(|change| {
             *last_id = last_id.saturating_add(1);
@@ -294,7 +301,8 @@ impl Scheduled {
         }
     }
 
-    /// Returns the terms that the running changes make of the `lasting` ones, and notes what they hide.
+    /// Applies the running changes to the permanent terms, `lasting`, and returns the result. Saves the
+    /// overridden values in `hidden`.
     fn apply_running(&mut self, mut lasting: CustomerTerms) -> CustomerTerms {
         self.hidden = sorted(self.running().map(|field| field.value_in(&lasting)).collect());
         self.running().for_each(|setting| setting.apply(&mut lasting));
@@ -306,6 +314,7 @@ impl Scheduled {
         self.changes.iter().filter(|change| change.is_running()).flat_map(|change| &change.settings)
     }
 
+    /// Drops changes that have no settings left, and saved values that no running change overrides.
     fn tidy(&mut self) {
         self.changes.retain(|change| !change.settings.is_empty());
         let running = Vec::from_iter(self.running().cloned());

@@ -4,15 +4,15 @@ use super::{CustomerId, Customers};
 use crate::bucket::BucketId;
 use crate::policy::{KeyMatch, Policy};
 
-/// Whose bucket it is, for the caps on memory. Callers can invent names and the values of a customer's
-/// further keys, but cannot invent registered customers.
+/// Whose bucket it is, which decides the memory cap that it counts against. Callers can invent tenant names,
+/// and values for a policy's other `match` keys, but cannot invent registered customers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tenant {
-    /// The name is not registered, or the policy has no `customer_key`.
+    /// The tenant is not a registered customer, or the policy has no `customer_key`.
     Stranger,
     /// A registered customer, who has only this bucket in the policy's window.
     Customer,
-    /// A registered customer, who has a bucket for each value of a further key.
+    /// A registered customer, who has one bucket for each value of another key in the policy's `match`.
     FurtherKey(CustomerId),
 }
 

@@ -1,4 +1,5 @@
-//! What an operator sets for one customer, and whether the policies allow it.
+//! A customer's *terms*, which an operator sets: plan, billing date, suspension and own limits. Also checks
+//! them against the policies.
 
 use crate::amount::Micros;
 use crate::calendar::WALL_MAX;
@@ -9,13 +10,15 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The longest name of a customer.
+/// The longest name of a customer, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
+/// What an operator has set for one customer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomerTerms {
     pub plan: Option<Arc<str>>,
-    /// Calendar windows begin on this Unix time's day and at its hour.
+    /// The customer's billing date, as a Unix time. Its calendar windows begin on this time's day and at its
+    /// hour.
     pub anchor: Option<Micros>,
     pub is_suspended: bool,
     /// The customer's own limits, sorted by policy name.
@@ -42,7 +45,8 @@ pub struct Catalogue {
     pub plans: BTreeSet<Arc<str>>,
     /// The limits of the policies with a `customer_key`.
     pub limits: BTreeMap<Arc<str>, (Limit, Mode)>,
-    /// The zone of the windows that follow anchors, if they all have the same. Otherwise UTC.
+    /// The time zone of the quotas whose windows begin at a customer's billing date, if they all have the
+    /// same zone. Otherwise UTC.
     pub zone: Zone,
 }
 
@@ -74,10 +78,11 @@ impl Catalogue {
         }
     }
 
-    /// Checks a customer's new `terms`. A limit that it had `before` may outlive its policy.
+    /// Checks a customer's name and new `terms`. An own limit that it already had `before` is not checked, so
+    /// it may outlive its policy.
     ///
     /// # Errors
-    /// The first fault.
+    /// The first problem found.
     pub fn check(
         &self,
         name: &str,

@@ -1,4 +1,7 @@
-//! A customer's windows: those of its anchor, and the bridge from one anchor to the next.
+//! Computes a customer's quota windows, which begin at its *anchor* (billing date).
+//!
+//! When the anchor changes, a *bridge* lists the transitional windows from the old anchor to the new one. A
+//! *restart* ends the customer's current windows early, and anchors new ones at that moment.
 
 use super::{Customer, CustomerTerms};
 use crate::amount::Micros;
@@ -12,12 +15,14 @@ use std::sync::Arc;
 
 /// The longest calendar window, in percent of the shortest of its period: a month has 28 to 31 days.
 const LONGEST_PERCENT: i64 = 112;
-/// How many windows before a restart stay known, for the receipts and counts that are still on their way.
+/// How many windows from before a restart of the billing period are remembered, for receipts and usage counts
+/// that are still in flight.
 const ENDED_WINDOWS_KEPT: usize = 8;
-/// A window that ended longer before the restart than this is forgotten.
+/// When a billing period restarts, windows that ended more than this long ago are forgotten.
 const ENDED_WINDOW_MEMORY: Micros = Micros::seconds(86_400);
 
-/// Joins a policy's windows before and after a change of anchor, so that no day gets a second quota.
+/// One policy's transitional quota windows around a change of a customer's anchor (billing date). They ensure
+/// that no day gets a second quota.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Bridge {
     policy: Arc<str>,
@@ -43,8 +48,8 @@ impl Customer {
         Self { name: name.into(), ..Self::default() }
     }
 
-    /// The customer with new `terms`, from cluster time `now`. If the anchor changes, the `running` policies
-    /// keep their running window, and all others follow it at once.
+    /// The customer with new `terms`, from cluster time `now`. If the anchor changes, the policies in
+    /// `running` finish their current window first. All other policies follow the new anchor at once.
     #[must_use]
     pub fn changed<'a>(
         &self,
@@ -61,8 +66,9 @@ impl Customer {
         next
     }
 
-    /// The customer with its calendar windows ended at the whole second `at`, and anchored there. `None` if
-    /// it is not registered, or if a window has begun in this second, whose bucket the new one would share.
+    /// The customer with its billing period restarted: its calendar windows end at the whole second `at`,
+    /// which becomes its anchor. `None` if it is not registered. Also `None` if a window began in this same
+    /// second, because the new window would share its bucket.
     #[must_use]
     pub fn restarted<'a>(&self, policies: impl Iterator<Item = &'a Policy>, at: Micros) -> Option<Self> {
         let terms = CustomerTerms { anchor: Some(at), ..self.terms.clone()? };
@@ -73,8 +79,8 @@ impl Customer {
         Some(Self { bridges, ..next })
     }
 
-    /// The customer after cluster time was set back to `now`: without the bridges that begin later, which
-    /// would leave it no running window. `None` if it has no such bridge.
+    /// The customer after cluster time was set back to `now`. Transitional windows (bridges) that begin later
+    /// are dropped, because they would leave it without a current window. `None` if there are none to drop.
     #[must_use]
     pub fn set_back(&self, now: Micros) -> Option<Self> {
         let has_begun = |bridge: &&Bridge| bridge.windows.first().is_some_and(|first| first.start <= now);
@@ -99,7 +105,7 @@ impl Customer {
         self.terms.as_ref()?.anchor
     }
 
-    /// The windows of the policy's bridge, oldest first.
+    /// The customer's transitional windows under this policy, from its last change of anchor, oldest first.
     pub(super) fn bridged(&self, policy: &Policy) -> impl Iterator<Item = Window> {
         let is_its =
             |bridge: &&Bridge| bridge.policy == policy.name && Some(bridge.period) == policy.window_period();
@@ -133,6 +139,8 @@ impl Customer {
         Some(self.window_at(policy, wall)?.end)
     }
 
+    /// The transitional windows for a restart: the current window ends at `at`, and the first window of
+    /// `next` begins there.
     fn cut_over_to(&self, next: &Self, policy: &Policy, at: Micros) -> Option<Bridge> {
         let running = self.window_at(policy, at).filter(|running| running.start < at)?;
         let previous = |window: &Window| {
@@ -146,11 +154,14 @@ impl Customer {
         Some(Bridge { policy: Arc::clone(&policy.name), period: policy.window_period()?, windows })
     }
 
+    /// The transitional windows from this customer's anchor to that of `next`. No current window is cut
+    /// short.
     fn bridge_to(&self, next: &Self, policy: &Policy, now: Micros) -> Option<Bridge> {
         let period = policy.window_period().filter(|period| period.follows_anchors())?;
         let (running, last) = (self.window_at(policy, now - NOTICE)?, self.window_at(policy, now + NOTICE)?);
         let following = self.window_at(policy, last.end)?;
-        // `following` may be a bridge, which repeated changes must not lengthen again and again.
+        // `following` may already be a lengthened transitional window. Repeated changes must not lengthen it
+        // again and again.
         let usual_end = following.end.min(last.end + period.shortest().percent(LONGEST_PERCENT));
         let end = next.window_at(policy, usual_end - Micros(1))?.end;
         let mut windows = vec![running, last, Window { start: last.end, end }];

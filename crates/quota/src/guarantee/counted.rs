@@ -1,10 +1,12 @@
-//! Computes the bounds of counted limits.
+//! Computes the most that a *counted* limit admits: a sliding window or sliding log in `split` mode, or a
+//! limit on permits (concurrency slots).
 
 use crate::amount::Micros;
 use crate::counted::CountKind;
 use crate::policy::{Policy, RegionName};
 
-/// The guarantee of a counted limit. Amounts are per bucket.
+/// What a sliding or concurrency limit admits at most, and how it is divided among regions. Amounts are per
+/// bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CountedGuarantee {
     pub kind: CountKind,

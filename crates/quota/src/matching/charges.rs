@@ -1,4 +1,8 @@
-//! Turns the rules that apply to each part of a request into its charges.
+//! Builds the list of buckets that a request is charged to, from the *rules* (compiled policies) that match
+//! it.
+//!
+//! A *part* of a request is one Envoy descriptor, or its map of attributes. If attributes are ambiguous, each
+//! possible interpretation is a *reading*.
 
 use super::index::DomainIndex;
 use super::readings;
@@ -25,7 +29,7 @@ pub(super) struct Charges<'a> {
 
 /// Whether matching goes on. `Break` carries the single charge of an exempt request.
 type MatchFlow = ControlFlow<MatchedCharge>;
-/// The cost of a descriptor or of attributes, and its index.
+/// The cost of one descriptor, and that descriptor's index in the request. Attributes count as descriptor 0.
 type DescriptorCost = (i64, usize);
 
 impl<'a> Charges<'a> {
@@ -150,7 +154,8 @@ impl<'a> Charges<'a> {
         MatchFlow::Continue(())
     }
 
-    /// Charges each bucket that any reading matches once, at its highest price.
+    /// Adds the charges of attributes that may be ambiguous. Each bucket that any interpretation matches is
+    /// charged once, at its highest price.
     fn add_readings(&mut self, entries: &[(&'a str, &'a str)], (cost, index): DescriptorCost) -> MatchFlow {
         if readings::count(entries) == 1 {
             return self.add_attributes(entries, (cost, index));
@@ -207,8 +212,9 @@ impl<'a> Charges<'a> {
     }
 }
 
-/// Adds the charges for a descriptor with a limit override. The override replaces the `rules` that give way,
-/// and the gateway's rule. It is ignored if only rules that do not give way limit the descriptor.
+/// Adds the charges for a descriptor that carries Envoy's limit override. The override replaces the limits of
+/// the `rules` that allow it (`gives_way`), and that of the gateway's rule. It is ignored if the descriptor
+/// is limited only by rules that do not allow it.
 #[cold]
 fn charge_override<'r>(
     limit: TokenBucket,

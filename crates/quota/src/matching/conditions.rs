@@ -1,4 +1,5 @@
-//! Evaluates all conditions of a domain at once.
+//! Evaluates the conditions (`only`, `except` and `prices`) of all of a domain's policies at once. A
+//! condition holds if all its *clauses* do, and each clause tests one key of the request.
 //!
 //! Each distinct [`Clause`] gets a number. A request's values are looked up once, which gives its *facts*:
 //! the numbers of the clauses that hold. A [`ConditionTable`] then finds the conditions that those fulfil.
@@ -11,25 +12,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(super) type ClauseId = usize;
+/// The ids of the clauses that hold for one request.
 pub(super) type Facts = SmallVec<[ClauseId; 8]>;
 
-/// The clauses of one domain.
+/// The distinct clauses in the conditions of one domain's policies, indexed by the key that they test.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Clauses {
     ids: AHashMap<Clause, ClauseId>,
     by_key: BTreeMap<Arc<str>, KeyClauses>,
 }
 
+/// The clauses that test one key, indexed by the values that they accept.
 #[derive(Clone, Debug, Default)]
 struct KeyClauses {
+    /// The clauses that hold if the key is missing or empty.
     absent: Vec<ClauseId>,
+    /// The clauses' patterns as written.
     exact: Patterns,
-    /// The patterns of paths, for their [loose form](loose_path).
+    /// The path patterns again, [normalized](loose_path) to match a normalized path.
     loose: Patterns,
-    /// Whether any pattern of a path differs from its [loose form](loose_path).
+    /// Whether [normalizing](loose_path) changes any path pattern.
     has_loosened: bool,
 }
 
+/// An index from value patterns and routes to the clauses that list them.
 #[derive(Clone, Debug, Default)]
 struct Patterns {
     values: ValueIndex<Vec<ClauseId>>,
@@ -77,8 +83,8 @@ impl Clauses {
         id
     }
 
-    /// The clauses that hold for a request as it is spelt. If further clauses hold for the loose form of its
-    /// paths, the second result has both sets together.
+    /// The clauses that hold for a request exactly as it is spelt. If further clauses hold once its paths are
+    /// normalized, the second result has both sets together.
     pub(super) fn facts<'v>(&self, value_of: impl Fn(&str) -> Option<&'v str>) -> (Facts, Option<Facts>) {
         let (mut exact, mut further) = (Facts::new(), Facts::new());
         for (key, clauses) in &self.by_key {
@@ -103,7 +109,7 @@ impl Clauses {
     }
 }
 
-/// A map from conditions to `T`. Each is filed under one of its clauses.
+/// A map from conditions to `T`. Each condition is indexed under just one of its clauses.
 #[derive(Clone, Debug)]
 pub(super) struct ConditionTable<T>(AHashMap<ClauseId, Vec<ConditionRow<T>>>);
 
@@ -128,7 +134,8 @@ impl<T: Copy> ConditionTable<T> {
         }
     }
 
-    /// The values of the conditions that hold, in any order and with repeats. The `facts` are sorted.
+    /// The values whose conditions hold, in any order and with repeats. `facts` are the sorted ids of the
+    /// clauses that hold.
     pub(super) fn holding<'s>(&'s self, facts: &'s [ClauseId]) -> impl Iterator<Item = T> {
         let filed = facts.iter().filter_map(|id| self.0.get(id)).flatten();
         filed.filter(|(all, _)| all.iter().all(|id| facts.binary_search(id).is_ok())).map(|(_, value)| *value)

@@ -1,6 +1,7 @@
 //! Says for each policy why it applies to a request, or why not.
 //!
-//! What applies comes from the [`Matcher`]. Only the reasons are worked out here, one policy at a time.
+//! The [`Matcher`] decides which policies apply. This file only works out the reasons, one policy at a time.
+//! A *part* of a request is one Envoy descriptor, or one interpretation of its attributes.
 
 use super::index::matches_attributes;
 use super::request::{Matched, Request, Subject, value_of};
@@ -14,23 +15,25 @@ use std::sync::Arc;
 pub struct PolicyReason {
     pub policy: Arc<str>,
     pub applies: bool,
-    /// Continues a sentence that begins with the policy's name.
+    /// The reason, worded to continue a sentence that begins with the policy's name.
     pub text: String,
 }
 
-/// Who reads the reasons.
+/// Who reads the explanation of why policies apply, which decides how much it may reveal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     /// Someone who may read the policies.
     Operator,
-    /// A caller. It learns routes, but no value of a policy, which may be another caller's key.
+    /// A caller of the rate limiter. It is shown routes, but no value that a policy matches, because that may
+    /// be another caller's key.
     Caller,
 }
 
 type Entries<'a> = Vec<(&'a str, &'a str)>;
 
 impl Matcher {
-    /// The reasons of the policies in the request's domain. These `policies` must be the matcher's own.
+    /// Says for each policy in the request's domain why it applies or not. `policies` must be those that the
+    /// matcher was built from.
     ///
     /// # Errors
     /// As for [`Self::charges`].
@@ -86,7 +89,7 @@ fn applied(id: u32, matched: &Matched) -> String {
     price.map_or_else(|| "applies".into(), |price| format!("applies, at the price {price}"))
 }
 
-/// A descriptor, or one reading of attributes.
+/// One part of the request that is being explained: a descriptor, or one interpretation of its attributes.
 struct ExplainedDescriptor<'a> {
     entries: Entries<'a>,
     /// The descriptor's index. `None` for attributes, whose order does not matter.
@@ -120,8 +123,8 @@ struct ExplainedRequest<'a> {
 }
 
 impl ExplainedRequest<'_> {
-    /// Whether a part of the request fits the `policy`, under the conditions of the policy `scope_owner`. If
-    /// none does, the reason of the part that comes closest.
+    /// Checks that some part of the request fits the `policy`'s `match` and the conditions of `scope_owner`.
+    /// If none does, the error says why the closest part fails.
     fn fit(&self, policy: &Policy, scope_owner: &Policy) -> Result<(), String> {
         let mut closest = None;
         for part in &self.parts {
@@ -138,7 +141,8 @@ impl ExplainedRequest<'_> {
         Err(closest.map(|(_, why)| why).unwrap_or_default())
     }
 
-    /// How far this part of the request gets through the policy's `match`, and the reason why it fails there.
+    /// Why this part of the request fails the policy's `match`, or `None` if it fits. The number is higher
+    /// the closer the part comes to fitting.
     fn missed_match(&self, policy: &Policy, part: &ExplainedDescriptor<'_>) -> Option<(u8, String)> {
         let differs = |wanted: &KeyMatch| match self.audience {
             Audience::Operator => (2, format!("`match` wants {wanted}")),

@@ -1,4 +1,5 @@
-//! Matches descriptors against a gateway's configuration, by the rules of envoyproxy/ratelimit.
+//! Matches descriptors against the rate limit configuration of a gateway (such as Envoy Gateway), by the
+//! rules of envoyproxy/ratelimit. That configuration is a tree of descriptors.
 //!
 //! Each entry selects one child: the exact key and value, else the first wildcard that matches, else the bare
 //! key. The search never backtracks, and a limit applies only at the descriptor's last entry.
@@ -7,14 +8,15 @@ use crate::policy::GatewayLevel;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// A descriptor of the configuration, or the domain itself.
+/// A node in a gateway's tree of configured descriptors. The root is the domain.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GatewayTree {
     /// The index of the rule that ends here.
     rule: Option<usize>,
     /// The child descriptors, by key and then by value as written. A bare key has the empty value.
     children: HashMap<Arc<str>, HashMap<Arc<str>, Self>>,
-    /// The children with a `*`, by rank, each with its pattern for `key_value`.
+    /// The children that have a `*`, in order of precedence. Each comes with the pattern that an entry's
+    /// `key_value` text must match.
     wildcards: Vec<(String, GatewayLevel)>,
 }
 

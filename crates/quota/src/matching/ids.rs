@@ -105,8 +105,8 @@ pub(super) fn grouped_bucket_id<'a>(
 /// mostly name the same customer.
 pub(super) type LastCustomer<'a> = Option<((&'a str, &'a str), CustomerId)>;
 
-/// The id of a policy's bucket. Hashes a shared value as its prefix or network. This is unambiguous, because
-/// all of a policy's buckets share at the same keys.
+/// The id of a policy's bucket. Under `shared: true`, the prefix or network is hashed in place of the
+/// request's value. This is unambiguous, because the same keys are shared in all of a policy's buckets.
 pub(super) fn policy_bucket_id<'a>(
     redaction: &Redaction,
     (policy, customer_key): (&str, Option<&'a str>),

@@ -1,4 +1,7 @@
-//! The index of one domain's policies: a trie for descriptors, and a lookup by key for attributes.
+//! The index of one domain's policies: a trie for Envoy descriptors, and a lookup by key for attributes.
+//!
+//! A *rule* is a compiled policy. The *facts* of a request are the ids of the condition clauses that hold for
+//! it.
 
 use super::conditions::{ClauseId, Clauses, ConditionTable};
 use super::gateway::GatewayTree;
@@ -19,12 +22,12 @@ pub(super) struct DomainIndex {
     rules: Vec<Rule>,
     /// The trie for descriptors, with one level per entry.
     root: TrieNode,
-    /// Replaces the trie for a gateway's policies.
+    /// The index for policies from a gateway's configuration, which are not in the trie.
     gateway: Option<GatewayTree>,
     /// The index for attributes: each policy under its most specific key.
     anchors: AHashMap<Arc<str>, ValueIndex<Candidates>>,
     clauses: Clauses,
-    /// The roles of the policies in the trie.
+    /// The roles (limit, billing, meter or shadow) that occur among the policies in the trie.
     roles: Roles,
     /// The names of the costs that the domain's policies charge.
     costs: HashSet<Arc<str>>,
@@ -33,7 +36,9 @@ pub(super) struct DomainIndex {
 /// The indices of the rules at one place of the index.
 #[derive(Clone, Debug, Default)]
 struct Candidates {
+    /// The rules that have no `only` condition.
     without_only: Vec<usize>,
+    /// The other rules, indexed by their `only` conditions.
     by_only: ConditionTable<usize>,
 }
 
@@ -96,8 +101,8 @@ impl DomainIndex {
         self.rules.get(self.gateway.as_ref()?.find(entries)?)
     }
 
-    /// The rules of the trie that match `entries` and are not displaced, the most specific first. Conditions
-    /// read their keys with `value_of`.
+    /// The rules of the trie that match `entries`, the most specific first, without those that a more
+    /// specific rule overrides. Conditions look their keys up with `value_of`.
     #[inline]
     pub(super) fn for_descriptor<'v>(
         &self,
@@ -143,8 +148,9 @@ impl DomainIndex {
         )
     }
 
-    /// Runs `fill` to choose rules for the request as it is spelt, and again if the loose form of a path
-    /// changes a condition. So respelling a path can neither evade a limit nor gain an exception.
+    /// Runs `fill` to choose rules for the request as it is spelt. If normalizing a path changes a
+    /// condition's result, runs it again and merges both choices. So respelling a path can neither evade a
+    /// limit nor gain an exception.
     #[inline]
     fn choose<'s, 'v>(
         &'s self,
@@ -223,7 +229,8 @@ const fn specificity_rank(value: &ValueMatch) -> u8 {
     }
 }
 
-/// False for a policy that repeats a key, or has a gateway's wildcard inside a value.
+/// Whether the policy can match attributes as well as descriptors. False if it repeats a key, or has a
+/// gateway's wildcard inside a value.
 pub(super) fn matches_attributes(policy: &Policy) -> bool {
     let is_repeated = |(at, m): (usize, &KeyMatch)| policy.matches.iter().take(at).any(|of| of.key == m.key);
     policy.gateway.iter().flat_map(|rule| &rule.path).all(|level| level.is_plain())

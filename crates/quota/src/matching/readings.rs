@@ -1,9 +1,9 @@
-//! The readings of an ambiguous request.
+//! Lists the *readings* of an ambiguous request: its possible interpretations.
 //!
-//! Services disagree on some values, such as the path `/a/../b`. Such a key stands several times in a row,
-//! once for each value, and every combination of values is a reading.
+//! Services disagree on some values, such as the path `/a/../b`. The request then repeats that key, in
+//! adjacent entries, once for each possible value. Every combination of values is a reading.
 
-/// The most readings of one request.
+/// The most interpretations that one ambiguous request may have.
 pub const READINGS_MAX: usize = 32;
 
 type KeyValue<'a> = (&'a str, &'a str);

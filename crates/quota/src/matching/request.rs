@@ -19,7 +19,8 @@ pub const DOMAIN_BYTES_MAX: usize = 1_024;
 pub const CHARGES_MAX: usize = 64;
 /// The largest cost or refund of one request. It exceeds every limit, including its overshoot.
 pub const COST_MAX: i64 = 2 * QUOTA_MAX + 1;
-/// The first entry of a descriptor whose other entries are all that a proxy knows of a request.
+/// Marks a descriptor whose other entries are all the attributes that a proxy knows of a request. It must be
+/// the descriptor's first entry.
 pub const WHOLE_REQUEST: (&str, &str) = ("quorate", "request");
 
 /// A caller's request for a decision.
@@ -48,8 +49,8 @@ impl<'a> Request<'a> {
         own.iter().chain(others).filter(move |entry| entry.0 == key).map(|entry| entry.1)
     }
 
-    /// The entries of the attributes, or of the descriptor with this index. If they are ambiguous, those of
-    /// the reading that `is_meant`.
+    /// The keys and values of the attributes, or of the descriptor with this index. If they are ambiguous,
+    /// returns the first interpretation that `is_meant` accepts.
     pub fn entries(
         &self,
         descriptor: usize,
@@ -94,8 +95,9 @@ pub enum Subject<'a> {
     Descriptors(&'a [Descriptor<'a>]),
     /// A flat map with unique keys. Every matching policy applies, and an empty map matches none.
     Attributes(&'a [(&'a str, &'a str)]),
-    /// Attributes that may be ambiguous: a key stands once for each value that it may have, in a row. Every
-    /// bucket that one combination matches is charged once, and the request is exempt only if all are.
+    /// Attributes that may be ambiguous: a key is repeated, in adjacent entries, once for each value that it
+    /// may have. Each combination of values is a *reading*. Every bucket that any reading matches is charged
+    /// once, and the request is exempt only if all readings are.
     Readings(&'a [(&'a str, &'a str)]),
 }
 
@@ -132,11 +134,12 @@ pub struct Matched {
     pub unmatched: Vec<usize>,
     /// True if any policy belongs to the request's domain.
     pub domain_known: bool,
-    /// The charges that descriptors' own limits have replaced, for policies with usage or customers. They
-    /// limit nothing, but their usage counts, and their customer may be suspended.
+    /// The charges of policies whose limit a descriptor's override has replaced, if those policies bill usage
+    /// or have customers. These charges limit nothing, but their usage counts, and their customer may be
+    /// suspended.
     pub replaced: Vec<MatchedCharge>,
-    /// The id of a policy that still applies although a descriptor has its own limit, because it does not
-    /// [give way](crate::policy::Policy::gives_way).
+    /// The id of a policy that still applies although a descriptor has a limit override, because the policy
+    /// does not [allow overrides](crate::policy::Policy::gives_way).
     pub unreplaced: Option<u32>,
     /// The prices by which charges were multiplied. A settlement multiplies the true cost likewise.
     pub prices: Vec<MatchedPrice>,
@@ -145,7 +148,7 @@ pub struct Matched {
     pub is_excepted: bool,
 }
 
-/// The price of one charge.
+/// The price (cost multiplier) that a policy's `prices` gave one charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MatchedPrice {
     /// The policy's id, and the descriptor's index.
@@ -165,7 +168,7 @@ impl MatchedPrice {
     }
 }
 
-/// One charge against one bucket. A member may keep it on disk, so its layout is a stored format.
+/// One charge against one bucket. A daemon may keep it on disk, so its layout is a stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MatchedCharge {
     pub limit: ChargeLimit,
@@ -177,7 +180,7 @@ pub struct MatchedCharge {
 }
 
 impl MatchedCharge {
-    /// The quota that the descriptor brings for its policy's bucket.
+    /// The quota that the descriptor's limit override sets for the policy's bucket, if it sets one.
     #[must_use]
     pub const fn quota(&self) -> Option<u64> {
         if let ChargeLimit::Resized { quota, .. } = self.limit { Some(quota) } else { None }

@@ -1,4 +1,5 @@
-//! Which policies a more specific one displaces, among those that match a descriptor.
+//! Decides which policies a more specific one *displaces* (switches off), among those that match a
+//! descriptor. That depends on the *role* of each: limit, billing limit, meter or shadow.
 
 use crate::policy::Policy;
 
@@ -9,7 +10,9 @@ pub(super) enum PolicyRole {
     Limit,
     /// The policy enforces a limit that [counts money](Policy::counts_money).
     Billing,
+    /// The policy only counts usage.
     Meter,
+    /// The policy is a dry run: it counts and reports, but never denies.
     Shadow,
 }
 
@@ -27,8 +30,8 @@ impl PolicyRole {
         matches!(self, Self::Limit | Self::Billing)
     }
 
-    /// The roles of the less specific policies that do not apply beside this one. A shadow is displaced where
-    /// it would be if it were enforced.
+    /// The roles of the less specific policies that a policy with this role switches off. A shadow (dry-run)
+    /// policy is switched off wherever an enforced limit would be.
     pub(super) fn displaces(self) -> Roles {
         match self {
             Self::Limit => Roles::NONE.with(Self::Limit).with(Self::Shadow),

@@ -1,4 +1,5 @@
-//! One policy, compiled for matching, and the choice among those that fit a request.
+//! Defines a *rule*, which is one policy compiled for matching, and the set of rules chosen for a request. A
+//! request's *facts* are the ids of the condition clauses that hold for it.
 
 use super::conditions::{ClauseId, Clauses, ConditionTable};
 use super::ids::{LastCustomer, grouped_bucket_id, policy_bucket_id};
@@ -15,19 +16,21 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub(super) struct Rule {
     pub(super) id: u32,
-    /// See [`Policy::bucket_name`].
+    /// The name that bucket ids are derived from. See [`Policy::bucket_name`].
     name: Arc<str>,
     scale: Scale,
-    /// The period of a quota that takes overrides.
+    /// The quota's period, if a descriptor's limit override may set its size (`limit_override: global`).
     overridable: Option<Period>,
     pub(super) customer_key: Option<Box<str>>,
     matches: Vec<KeyMatch>,
+    /// Whether a key of `matches` groups IP addresses into networks.
     has_groups: bool,
     pub(super) role: PolicyRole,
     exempts: bool,
+    /// Whether a descriptor's limit override replaces this rule's limit.
     pub(super) gives_way: bool,
     except: ConditionTable<()>,
-    /// Each price with its place in the list.
+    /// The policy's prices by condition, each as (position in the policy's list, price).
     prices: ConditionTable<(usize, u32)>,
     /// The ids of the policies that this rule replaces.
     replaces: Vec<u32>,
@@ -62,6 +65,7 @@ impl Rule {
         }
     }
 
+    /// Whether this limit override can set the size of the rule's quota. Both must have the same period.
     pub(super) fn takes(&self, limit: TokenBucket) -> bool {
         self.overridable.is_some_and(|period| period.seconds() == limit.per.seconds())
     }
@@ -116,7 +120,7 @@ pub fn priced(cost: i64, price: Option<u32>) -> i64 {
     price.map_or(cost, |price| cost.saturating_mul(price.into()).clamp(COST_MAX.saturating_neg(), COST_MAX))
 }
 
-/// A rule that applies, with the first of its prices that fits.
+/// A rule that applies to a request, with the first of its prices whose condition holds.
 pub(super) type ChosenRule<'r> = (&'r Rule, Option<u32>);
 
 /// The rules that apply to a descriptor, or to attributes.
@@ -126,7 +130,8 @@ pub(super) struct ChosenRules<'r> {
     pub(super) rules: SmallVec<[ChosenRule<'r>; 4]>,
     /// The first rule that exempts the request.
     pub(super) exempting: Option<&'r Rule>,
-    /// The rules that replace others, which other descriptors may have matched.
+    /// The chosen rules that have `replaces`. They also remove the named policies from the request's other
+    /// descriptors.
     pub(super) replacing: Vec<&'r Rule>,
     /// Whether some rule would apply but for its `except`.
     pub(super) is_excepted: bool,
@@ -154,14 +159,16 @@ impl<'r> ChosenRules<'r> {
         }
     }
 
-    /// Keeps only the exemption and the replacements that an `other` reading of the request has too.
+    /// Keeps the exemption and the replacements only if `other`, the choice for another interpretation of the
+    /// request, has them too.
     pub(super) fn keep_common(&mut self, other: &Self) {
         self.exempting = other.exempting.and(self.exempting);
         self.replacing.retain(|rule| other.replacing.iter().any(|theirs| theirs.id == rule.id));
         self.is_excepted |= other.is_excepted;
     }
 
-    /// Merges the choices for two readings of a request: all limits of either, each at its higher price.
+    /// Merges the choices for two interpretations of a request. The rules of both apply, each at its higher
+    /// price.
     #[cold]
     pub(super) fn or(mut self, other: &Self) -> Self {
         self.keep_common(other);

@@ -143,7 +143,8 @@ pub enum RequestError {
     UnknownCost(Box<UnknownCost>),
 }
 
-/// A named cost that seems misspelt: no policy charges it, and a matching one lacks its own.
+/// The request names a cost that seems misspelt: no policy charges that name, and the cost that a matching
+/// policy does charge is missing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "no policy of the domain charges the cost {unknown:?}, and `{policy}` charges `{name}`, which is missing; \

@@ -57,7 +57,7 @@ pub(super) struct RouteIndex<T> {
     /// The routes that end here, or take the rest of the path.
     routes: Vec<(Route, T)>,
     literals: AHashMap<Box<str>, Self>,
-    /// The child for all segments that have a parameter.
+    /// The child for all path segments that contain a `{parameter}`.
     parameter: Option<Box<Self>>,
 }
 

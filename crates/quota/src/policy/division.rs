@@ -1,4 +1,8 @@
-//! The shares into which a limit is divided, and the arithmetic of dividing by weight.
+//! Divides a limit among regions by weight.
+//!
+//! A region's *share*, or *reserve*, is the part that it may use without a lease, and the rest is the pool.
+//! Its *overdraft* is what it may admit beyond the limit in `approximate` mode. All overdrafts together are
+//! the *overshoot*.
 
 use crate::amount::{DRIFT_PPM, Micros, Rate, Scale, Tokens};
 use crate::bucket::ReserveShape;
@@ -42,9 +46,9 @@ pub struct Share {
     pub overdraft: Tokens,
 }
 
-/// The part of a `split` quota's share that replicas may spend before the member has recorded it in an
-/// account, in a window of this `length`. Losing the rest of a short window costs less than asking the member
-/// about every bucket.
+/// How much of a region's `share` of a `split` quota its secondary daemons (replicas) may spend before its
+/// main daemon (member) has recorded that in the bucket's account. `length` is the window's length. A short
+/// window gets the whole share: losing the rest of it costs less than asking the member about every bucket.
 #[must_use]
 pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
     const PERCENT: i64 = 10;
@@ -54,8 +58,9 @@ pub fn advance(share: Tokens, length: Micros, scale: Scale) -> Tokens {
     scale.down(share.percent(PERCENT)).max(scale.one()).min(share)
 }
 
-/// The most burst of a token bucket's lease that may stay empty while the `pool` is full, if requests have
-/// this `cost`. A spike may be short of that many tokens. A lower bound would need more lease requests.
+/// The most leased burst that may stay without tokens while the `pool` is full, for a token bucket whose
+/// requests have this `cost`. A spike may fall short by that many tokens. A smaller tolerance would need more
+/// lease requests.
 #[must_use]
 pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
     const PERCENT: i64 = 3;
@@ -64,8 +69,8 @@ pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
 }
 
 /// How far a token bucket of this `size` may fall below full before the only serving region leases the whole
-/// rate. Until then only the reserve's rate refills it. With a lower bound, every occasional tenant of a
-/// large limit would need a lease.
+/// rate. Until then only the reserve's rate refills it. With a smaller tolerance, every occasional tenant of
+/// a large limit would need a lease.
 #[must_use]
 pub fn unleased_lack_max(size: Tokens) -> Tokens {
     size.percent(1)
@@ -88,9 +93,10 @@ impl Share {
         Self { rate: self.rate.min(other.rate), burst: self.burst.min(cap - overdraft), overdraft }
     }
 
-    /// This share with its capacity divided anew: the burst of the `settled` share first, and the rest as
-    /// overdraft. A pending rise of the overdraft then takes no tokens. A share larger than the settled one
-    /// stays as it is.
+    /// The share to use while a policy change is pending. `settled` is the share after the change. The
+    /// capacity stays the same, but counts as burst up to `settled.burst`, and as overdraft beyond that. So a
+    /// pending rise of the overdraft takes no tokens away. A share larger than `settled` is returned
+    /// unchanged.
     #[must_use]
     pub fn on_the_way_to(&self, settled: &Self) -> Self {
         if self.cap() > settled.cap() {
@@ -106,9 +112,9 @@ impl Share {
         ReserveShape::refilling(self.rate.discount(DRIFT_PPM), self.cap())
     }
 
-    /// Like `shape`, for the only region that serves. Its store's clock alone measures the limit, so no
-    /// discount for drift is needed. Leased rate is still discounted, so the reserve's rate is raised by as
-    /// much.
+    /// Like `shape`, for a cluster in which only this region serves. One clock then measures the whole limit,
+    /// so no discount for drift is needed. Leased rate is still discounted, so the reserve's rate is raised
+    /// by as much.
     #[must_use]
     pub fn sole_shape(&self, division: &Division) -> ReserveShape {
         let (in_pool, _) = division.pool();
@@ -133,7 +139,7 @@ pub struct Division {
 }
 
 impl Division {
-    /// The share of the member with this index. A later member has none.
+    /// The share of the region with this index. A region that joined after this division has an empty share.
     #[must_use]
     pub fn share(&self, member: usize) -> Share {
         self.shares.get(member).copied().unwrap_or_default()
@@ -154,8 +160,8 @@ impl Division {
         (rate.or_zero(), burst.or_zero())
     }
 
-    /// Raises each reserve to one token, if the burst has three for each region with a weight. The reserves
-    /// together refill at `rate` of the limit's.
+    /// Raises each region's reserve to at least one token, if the burst has three tokens for each region with
+    /// a non-zero weight. `rate` is the fraction of the limit's rate that all reserves together get.
     pub(super) fn floor_token_bucket(&mut self, rate: Fraction, weights: &[u32]) {
         let regions = weighted(weights);
         if self.burst < Tokens::whole(regions.saturating_mul(3)) {
@@ -167,8 +173,9 @@ impl Division {
         }
     }
 
-    /// Gives one token to each region with a weight that has none, while the pool keeps two for each. Neither
-    /// a share nor the pool thus shrinks when the quota grows, which raising a quota relies on.
+    /// Gives one token to each region that has a non-zero weight but an empty reserve. It stops when the pool
+    /// would have fewer than two tokens per weighted region. So neither a share nor the pool shrinks when the
+    /// quota grows, which raising a quota relies on.
     pub(super) fn floor_quota(&mut self, weights: &[u32], scale: Scale) {
         let spare = scale.count(self.pool().1).saturating_sub(weighted(weights).saturating_mul(2));
         let empty = self.shares.iter_mut().zip(weights).filter(|(s, w)| **w > 0 && s.burst == Tokens::ZERO);
@@ -178,7 +185,7 @@ impl Division {
     }
 }
 
-/// The number of regions with a weight.
+/// The number of regions whose weight is not zero.
 fn weighted(weights: &[u32]) -> i64 {
     weights.iter().map(|weight| i64::from(*weight > 0)).fold(0, i64::saturating_add)
 }

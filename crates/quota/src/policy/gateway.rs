@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// One descriptor of a gateway's configuration. It matches by that service's rules, which
-/// `Policy::matches` only approximates.
+/// One descriptor in a gateway's rate limit configuration. It matches by the rules of envoyproxy/ratelimit,
+/// which `Policy::matches` only approximates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GatewayRule {
     /// The descriptors from the domain down to this one.
@@ -45,7 +45,8 @@ pub struct GatewayLevel {
     pub value: Arc<str>,
     /// Among siblings whose wildcards match, the lowest rank wins.
     pub rank: u32,
-    /// Statistics name the request's value, because of `detailed_metric` or `value_to_metric`.
+    /// Whether the names of statistics include the request's value, because of `detailed_metric` or
+    /// `value_to_metric`.
     pub value_in_stats: bool,
 }
 

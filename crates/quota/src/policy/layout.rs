@@ -1,9 +1,12 @@
-//! Divides a limit that each bucket may have in a size of its own.
+//! Divides a limit whose size can differ between buckets, as with customers' plans.
 //!
-//! Under one layout no holder's part shrinks when the limit grows. So whichever of a bucket's sizes the pool
-//! and each region use, together they stay within the largest. A change of size therefore needs no
-//! acknowledgement. While several layouts concern a bucket, each holder has its smallest part of them all.
-//! A quota's window has only one: see [`Schedule`](super::Schedule).
+//! A *layout* is the rule for dividing a limit of any size: the mode, the reserve and the regions' weights.
+//! The *holders* of a bucket are the regions and the pool.
+//!
+//! Under one layout no holder's part shrinks when the limit grows. So even if holders disagree on a bucket's
+//! size, together they stay within the largest size. A change of size therefore needs no acknowledgement.
+//! While old and new layouts both apply to a bucket, each holder gets the smallest of its parts under them. A
+//! quota's window has only one layout: see [`Schedule`](super::Schedule).
 
 use super::division::shares_of;
 use super::{Division, Fraction, Mode, Reserve, SHORT_WINDOW_MAX, Share};
@@ -21,11 +24,12 @@ const FORMER_MAX: usize = 64;
 pub struct Layout {
     pub mode: Mode,
     pub reserve: Reserve,
-    /// Each member's weight, with 0 for members that serve no callers.
+    /// The weight of each Raft member, by index. It is 0 for members that serve no callers.
     pub weights: Vec<u32>,
 }
 
-/// A policy's layout, and the former ones that still concern its buckets.
+/// A policy's current layout (its rule for dividing a limit among regions), and the former layouts that still
+/// cap its buckets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layouts {
     current: Layout,
@@ -55,14 +59,14 @@ pub struct Holdings {
     pub has_had_pool: bool,
 }
 
-/// Why the holders of a bucket may have less than its limit.
+/// Why the regions and the pool together may have less of a bucket than its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShortfallCause {
-    /// The region has not heard which of two layouts the window got.
+    /// The region has not heard whether this quota window uses the old or the new division among regions.
     Undecided,
-    /// A share has moved, and its former holder may have spent it.
+    /// A share of the limit has moved to another region or the pool, and its former holder may have spent it.
     Moved,
-    /// The cluster was restored while the window ran.
+    /// The cluster was restored during this quota window, so the window's spending is unknown.
     Restored,
 }
 
@@ -72,7 +76,8 @@ impl Holdings {
         self.division.share(member)
     }
 
-    /// Leaves each holder no more than it has under another `division`, with this `pool`.
+    /// Caps each region's share at its share in another `division`, and the pool at `pool`. Records `lack` as
+    /// the cause, unless there is one already.
     pub(super) fn cap_by(&mut self, division: &Division, pool: (Rate, Tokens), lack: ShortfallCause) {
         for (region, share) in self.division.shares.iter_mut().enumerate() {
             *share = share.capped_by(&division.share(region));
@@ -119,7 +124,7 @@ impl Layout {
         for (share, rate) in shares.iter_mut().zip(shares_of(reserved.of_rate(usual.rate).0, &self.weights)) {
             share.rate = Rate(rate);
         }
-        // What rounding leaves of the reserves goes to nobody.
+        // Rate that is lost in rounding the reserves down is not added to the pool.
         let rate = usual.rate - reserved.of_rate(usual.rate) + shares.iter().map(|share| share.rate).sum();
         Some(Division { rate, shares, ..*usual })
     }
@@ -152,6 +157,8 @@ impl FormerLayout {
         Self { layout, windows_before: Some(Micros::MAX), until: Some(Micros::MAX) }
     }
 
+    /// Whether this layout still caps the window that begins at `start`, or for `None` the buckets without a
+    /// window.
     fn concerns(&self, start: Option<Micros>) -> bool {
         start.map_or(self.until.is_some(), |start| self.windows_before.is_some_and(|before| start < before))
     }
@@ -179,7 +186,8 @@ impl Layouts {
         }
     }
 
-    /// Like [`Self::change_to`], but more overshoot holds at once, since it takes nothing from any holder.
+    /// Like [`Self::change_to`], but a change that only raises the overshoot takes effect at once, since it
+    /// takes nothing from any region or the pool.
     pub fn widen_or_change_to(&mut self, next: Layout) {
         if next.widens(&self.current) {
             self.current = next;
@@ -188,8 +196,8 @@ impl Layouts {
         }
     }
 
-    /// Gives every holder zero tokens until the change has settled, and in all windows that begin before
-    /// then.
+    /// Gives the regions and the pool zero tokens until the policy change has settled, and in all windows
+    /// that begin before then.
     pub fn exhaust(&mut self) {
         self.former = vec![FormerLayout::new(Layout {
             mode: Mode::Split,
@@ -204,8 +212,8 @@ impl Layouts {
         open.for_each(|former| former.windows_before = Some(before));
     }
 
-    /// Notes that all regions have given the former layouts up. What they have admitted under them counts for
-    /// this `span` after the Raft time `now`.
+    /// Notes that all regions have stopped using the former layouts. Tokens admitted under those layouts
+    /// still count for `span` after the Raft time `now`.
     pub fn settle(&mut self, now: Micros, span: Micros) {
         for former in &mut self.former {
             former.until = former.until.map(|until| until.min(now + span)).filter(|until| now < *until);
@@ -213,7 +221,7 @@ impl Layouts {
         self.former.retain(|former| former.until.or(former.windows_before).is_some());
     }
 
-    /// The Raft time until which former layouts concern the buckets without a window.
+    /// The Raft time until which former layouts cap the buckets that have no quota window.
     #[must_use]
     pub fn capped_until(&self) -> Option<Micros> {
         self.former.iter().filter_map(|former| former.until).max()
@@ -227,13 +235,15 @@ impl Layouts {
         self.former.retain(|former| former.until.or(former.windows_before).is_some());
     }
 
-    /// Whether a former layout concerns the window that begins at `start`, or the buckets without a window.
+    /// Whether a former layout caps the window that begins at `start`, or for `None` the buckets without a
+    /// window.
     #[must_use]
     pub fn is_capped(&self, start: Option<Micros>) -> bool {
         self.former.iter().any(|former| former.concerns(start))
     }
 
-    /// Former layouts concern the windows that start before this cluster time.
+    /// The cluster time before which a window must start to be capped by a former layout. `None` if no window
+    /// is capped.
     #[must_use]
     pub fn capped_before(&self) -> Option<Micros> {
         self.former.iter().filter_map(|former| former.windows_before).max()
@@ -245,7 +255,7 @@ impl Layouts {
         self.is_capped(None) || self.is_capped(Some(Micros::MAX - Micros(1)))
     }
 
-    /// How the `limit` is divided once no former layout concerns it.
+    /// How the `limit` is divided under the current layout alone, once no former layout caps it.
     #[must_use]
     pub fn settled(&self, limit: &Limit, scale: Scale) -> Option<Division> {
         self.current.divide(limit, scale)

@@ -90,10 +90,11 @@ pub struct Group {
 }
 
 impl Group {
-    /// The group of one subscriber, who has one IPv4 address, or at least a /64 of IPv6.
+    /// The prefix lengths of one internet subscriber, who has one IPv4 address, or at least a /64 of IPv6.
     pub const SUBSCRIBER: Self = Self { v4: 32, v6: 64 };
 
-    /// The group of an address or a smaller network, however it is spelt. `None` for any other value.
+    /// The name of the group that contains `value`, which is an address or a smaller network in any spelling.
+    /// `None` for any other value.
     #[must_use]
     pub fn name_of_value(self, value: &str) -> Option<String> {
         let value = value.trim();

@@ -1,4 +1,6 @@
-//! Path templates as OpenAPI writes them, and the loose form of a path, which unites the spellings that many
+//! Matches URL paths against *routes*: path templates as OpenAPI writes them.
+//!
+//! Also computes the *loose form* of a path. That is a normalized spelling, shared by all paths that many
 //! routers treat as equal.
 
 use serde::{Deserialize, Serialize};
@@ -20,7 +22,8 @@ pub struct Route {
     has_rest: bool,
 }
 
-/// The texts before, between and after the parameters of one segment. `{name}.json` has `""` and `".json"`.
+/// One segment of a route, as the literal texts before, between and after its parameters. `{name}.json` has
+/// `""` and `".json"`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Segment(Box<[Box<str>]>);
 
@@ -57,7 +60,8 @@ impl Route {
         self.has_rest
     }
 
-    /// Whether `path` is this route, byte for byte. No parameter is empty.
+    /// Whether `path` matches this route, with literal text compared byte for byte. A parameter never matches
+    /// empty text.
     #[must_use]
     pub fn accepts(&self, path: &str) -> bool {
         let mut parts = path.splitn(self.segments.len().saturating_add(1), '/');
@@ -72,7 +76,7 @@ impl Route {
         Vec::from_iter(segments.chain(self.has_rest.then(|| "1".into()))).join("/")
     }
 
-    /// The route that accepts this one's paths in their [loose form](loose_path).
+    /// This route, normalized so that it accepts the [loose form](loose_path) of its paths.
     #[must_use]
     pub fn loosened(&self) -> Self {
         let mut segments = &*self.segments;

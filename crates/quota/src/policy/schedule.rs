@@ -1,7 +1,9 @@
-//! Which layout each window of a quota has.
+//! Tracks which *layout* each window of a quota has. A layout is the rule for dividing the quota among the
+//! regions and the pool: the mode, the reserve and the regions' weights. A *member* is a region's Raft node.
 //!
-//! A window keeps the layout that it began with, so no share ever moves between holders who may have spent
-//! it. Sizes and the overshoot change at once: under one layout no part shrinks when they grow.
+//! A window keeps the layout that it began with, so no share ever moves away from a region that may have
+//! spent it. A new layout is a *proposal* until the regions have acknowledged it. The quota's size and
+//! overshoot change at once, because under one layout no share shrinks when they grow.
 
 use super::{Division, Holdings, Layout, Mode, Reserve, Share, ShortfallCause};
 use crate::amount::{Micros, Scale};
@@ -10,7 +12,8 @@ use quorate_bugs::{Bug, planted};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The layouts of one quota, by the cluster time at which a window starts.
+/// How one quota is divided among regions in each of its windows, by the cluster time at which the window
+/// starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// Past layouts, each for the windows that start before its time. The times ascend.
@@ -20,25 +23,25 @@ pub struct Schedule {
     proposal: Option<Proposal>,
 }
 
-/// A layout that waits for the regions' acknowledgements.
+/// A new way to divide the quota, which waits for the regions' acknowledgements.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Proposal {
     layout: WindowLayout,
-    /// The policy version to acknowledge.
+    /// The policy version that the regions must acknowledge.
     version: u64,
     /// No window that starts before this time gets the proposed layout. This only grows, and is never below a
     /// time in `earlier`.
     not_before: Micros,
 }
 
-/// How regions share a window.
+/// How one window of a quota is divided among the regions and the pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowLayout {
     layout: Layout,
     /// How long a request may wait for a lease. It is kept here because a policy that has become `split` has
     /// no `wait`, while its remaining pooled windows need one.
     wait: Micros,
-    /// The members that have not served throughout. Nobody gets their shares.
+    /// The indices of the regions that have not served throughout the window. Nobody gets their shares.
     absent: BTreeSet<usize>,
     /// If set, the window's spending is unknown, as after a restore, so no region and no pool has any tokens.
     is_exhausted: bool,
@@ -66,7 +69,7 @@ impl WindowLayout {
         self.mode() != Mode::Split
     }
 
-    /// The members that have a weight.
+    /// The index and weight of each region whose weight is not zero.
     fn weights(&self) -> impl Iterator<Item = (usize, u32)> {
         self.layout.weights.iter().copied().enumerate().filter(|(_, weight)| *weight > 0)
     }
@@ -100,14 +103,16 @@ impl WindowLayout {
         Some(holdings)
     }
 
-    /// Whether a region has left with its share, or a region of `newest` has joined a `split` window, in
-    /// which it has no share and cannot lease.
+    /// Whether this window is divided among other regions than `newest` is. Either a region has left and
+    /// taken its share along, or a region has joined during a `split` window, in which it has no share and
+    /// cannot lease.
     fn has_other_regions(&self, newest: &Self) -> bool {
         self.has_lost_share()
             || !self.is_pooled() && newest.weights().any(|(member, _)| self.is_absent(member))
     }
 
-    /// A copy of this layout that withholds nothing, and divides the limit among the regions of `newest`.
+    /// A copy of this layout that makes the whole limit available again, divided among the regions of
+    /// `newest`.
     fn made_whole(&self, newest: &Self) -> Self {
         let regions = if self.has_other_regions(newest) { newest } else { self };
         let layout = Layout { weights: regions.layout.weights.clone(), ..self.layout };
@@ -130,10 +135,12 @@ impl Schedule {
         self.earlier.iter().find(|(before, _)| start < *before).map_or(&self.last, |(_, layout)| layout)
     }
 
-    /// What each holder may spend of a bucket with this `limit`, in the window that begins at `start`.
+    /// What each region and the pool may spend of a bucket with this `limit`, in the window that begins at
+    /// `start`.
     ///
-    /// A region that is cut off may enter a window without knowing whether it got the proposed layout. It
-    /// then has the smaller of its two shares, and keeps an account if either layout needs one.
+    /// A region that is cut off may enter a window without knowing whether the window got the proposed
+    /// layout. It then has the smaller of its two shares. The window counts as `split`, so that the region
+    /// keeps an account of its spending, if either layout is `split`.
     #[must_use]
     pub fn holdings(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Holdings> {
         let layout = self.layout_at(start);
@@ -157,14 +164,14 @@ impl Schedule {
         self.proposal.as_ref().map(|proposal| proposal.not_before).or_else(decided)
     }
 
-    /// Whether the window that begins at `start` certainly has the policy's own layout.
+    /// Whether the window that begins at `start` certainly has the policy's newest layout.
     #[must_use]
     pub fn is_newest(&self, start: Micros) -> bool {
         self.proposal.is_none() && self.newest_from().is_none_or(|from| from <= start)
     }
 
-    /// Whether the window that begins at `start` is divided as under the newest layout, ignoring what a
-    /// restore withholds.
+    /// Whether the window that begins at `start` is divided as under the newest layout. Ignores that a
+    /// restore of the cluster may have left the window without tokens.
     #[must_use]
     pub fn is_like_newest(&self, start: Micros) -> bool {
         WindowLayout { is_exhausted: false, ..self.layout_at(start).clone() }.divides_like(self.newest())
@@ -182,7 +189,7 @@ impl Schedule {
         self.earlier.iter().map(|(_, layout)| layout).chain([&self.last]).chain(proposed)
     }
 
-    /// A member's share under each layout.
+    /// The share of the region with the index `member` under each layout.
     pub fn shares(&self, limit: &Limit, scale: Scale, member: usize) -> impl Iterator<Item = Share> {
         self.layouts().filter_map(move |layout| Some(layout.holdings(limit, scale)?.share(member)))
     }
@@ -195,7 +202,8 @@ impl Schedule {
         self.earlier.iter_mut().map(|(_, layout)| layout).chain([&mut self.last])
     }
 
-    /// Takes the shares of these members away for good. A member that returns has a new store.
+    /// Permanently takes away the shares of the regions with these indices. A region that returns has a new
+    /// store, which does not know what it spent.
     pub fn note_absent(&mut self, members: &BTreeSet<usize>) {
         self.decided_mut().for_each(|layout| layout.absent.extend(members));
     }
@@ -223,7 +231,8 @@ impl Schedule {
         self.proposal.iter_mut().for_each(|proposal| proposal.not_before = proposal.not_before.max(until));
     }
 
-    /// Puts the proposal in force. No region may have entered one of its windows without knowing of it.
+    /// Puts the proposed layout in force. The caller must ensure that no region has entered an affected
+    /// window without knowing of the proposal.
     pub fn decide(&mut self) {
         let Some(Proposal { layout, not_before, .. }) = self.proposal.take() else { return };
         let former = std::mem::replace(&mut self.last, layout);
@@ -240,8 +249,8 @@ impl Schedule {
         self.earlier.retain(|(before, _)| start < *before);
     }
 
-    /// Follows a set-back of cluster time. Lets the windows that begin after cluster time `now` have the last
-    /// layout. Running ones keep theirs.
+    /// Adjusts the schedule after cluster time was set back to `now`. Windows that begin later get the last
+    /// layout, and windows in progress keep theirs.
     pub fn set_back(&mut self, now: Micros) {
         let until = now + Micros(1);
         let ended = self.earlier.partition_point(|(before, _)| *before < until);
@@ -256,8 +265,8 @@ impl Schedule {
         self.decided_mut().for_each(|layout| layout.is_exhausted = true);
     }
 
-    /// Gives the windows that start at `from` or later their tokens again. This is for a quota that is not in
-    /// force, and so gets no proposal.
+    /// Undoes `exhaust` for the windows that start at `from` or later, so that they have tokens again. This
+    /// is for a quota that is not in force, and so gets no proposal.
     pub fn end_exhaustion(&mut self, from: Micros) {
         if self.is_exhausted() {
             self.propose(WindowLayout { is_exhausted: false, ..self.last.clone() }, 0, from);
@@ -265,19 +274,21 @@ impl Schedule {
         }
     }
 
-    /// Whether new windows have nothing until a proposal is decided.
+    /// Whether new windows have no tokens, as after a restore, until a proposed layout is put in force.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.last.is_exhausted
     }
 
-    /// How the window that begins at `start` is divided if nothing is withheld.
+    /// How the window that begins at `start` would be divided if no tokens were withheld after a restore or a
+    /// change of regions.
     #[must_use]
     pub fn entitled(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Division> {
         Some(self.layout_at(start).made_whole(self.newest()).holdings(limit, scale)?.division)
     }
 
-    /// Gives the windows that have begun by `now` what they are [entitled](Self::entitled) to.
+    /// Releases the withheld tokens of the windows that have begun by `now`, so that they get their [full
+    /// division](Self::entitled).
     pub fn give_back(&mut self, now: Micros) {
         let (newest, until) = (self.newest().clone(), now + Micros(1));
         let at = self.earlier.partition_point(|(before, _)| *before < until);

@@ -1,5 +1,5 @@
-//! Which of the requests that a policy matches it counts, and at what price: `only`, `except`, `replaces` and
-//! `prices`. None of them is part of a bucket's id, so a change keeps all counts.
+//! A policy's *scope*: its `only`, `except`, `replaces` and `prices`. They decide which matching requests the
+//! policy counts, and at what cost. None of them is part of a bucket's id, so changing them keeps all counts.
 
 use super::ValueMatch;
 use super::route::{Route, fold, loose_path};
@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::sync::Arc;
 
+/// The conditions under which a policy counts a matching request, and the prices that it charges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// The policy counts a request only if one of these conditions holds. Empty means all requests.
@@ -31,6 +32,7 @@ pub struct Clause {
     pub patterns: Vec<Pattern>,
 }
 
+/// What a clause accepts as the value of its key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Pattern {
     /// An exact value, a prefix, a network, or any value.
@@ -40,6 +42,7 @@ pub enum Pattern {
     Absent,
 }
 
+/// A multiplier of the request's cost, with the conditions under which it applies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Price {
     /// The price applies if one of these conditions holds.
@@ -58,13 +61,13 @@ impl Scope {
         self.only.iter().chain(&self.except).chain(prices).flat_map(|all| &all.0).map(|clause| &clause.key)
     }
 
-    /// Whether both have the same `only` and `except`.
+    /// Whether both scopes have the same `only` and `except`.
     #[must_use]
     pub fn selects_like(&self, other: &Self) -> bool {
         (&self.only, &self.except) == (&other.only, &other.except)
     }
 
-    /// Whether both have the same `only`, `except` and `prices`.
+    /// Whether both scopes have the same `only`, `except` and `prices`.
     #[must_use]
     pub fn charges_like(&self, other: &Self) -> bool {
         self.selects_like(other) && self.prices == other.prices
@@ -85,7 +88,8 @@ impl Clause {
 }
 
 impl Pattern {
-    /// The pattern for paths in their [loose form](loose_path), if this one is for paths.
+    /// This pattern, normalized to match the [loose form](loose_path) of paths. `None` if it is not a path
+    /// pattern.
     #[must_use]
     pub fn loosened(&self) -> Option<Self> {
         match self {

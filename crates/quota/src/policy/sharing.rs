@@ -1,8 +1,10 @@
-//! How the callers of one bucket share it: classes that yield, tenants' equal parts, and pauses.
+//! Decides which requests get a busy bucket's tokens first: by priority class (`yield`), and by tenants'
+//! recent use (`fair_by`). Also holds the setting that lets callers pause a bucket.
 //!
-//! A request must leave a part of the burst in the bucket, its [`Floor`]. So whoever has the lowest floor is
-//! served first, and the level of a flooded bucket settles at the floor of the flood. A floor costs burst and
-//! no rate, and can only deny.
+//! Each request has a [`Floor`]: a part of the burst that it must leave in the bucket. So the request with
+//! the lowest floor is served first, and a flood of requests drains the bucket only down to their floor. A
+//! floor reduces the burst that a request can use, but not the rate. It can deny a request, but never admit
+//! an extra one.
 
 use super::{Fraction, KeyMatch};
 use crate::amount::{Micros, Tokens};
@@ -18,8 +20,8 @@ pub const LEAVE_DEFAULT: Fraction = Fraction::percent(30);
 /// The half-life of a tenant's recent use, as a fraction of the time in which the bucket fills: ln 2 / 2. A
 /// tenant that takes all of the rate then has half of the burst as its recent use.
 const HALF_LIFE_PER_FILL: Fraction = Fraction(346_574);
-/// The fraction of the bucket that replaces a threshold larger than the bucket. A flood that waited for a
-/// full bucket would lose rate, and still leave too little.
+/// The threshold to use, as a fraction of the bucket, if the one given to `Floor::above` exceeds the bucket.
+/// If a flood of requests had to wait for a full bucket, it would lose rate and still leave too little.
 const THRESHOLD_IF_UNREACHABLE: Fraction = Fraction::percent(80);
 
 /// A policy's `yield`, `fair_by` and `pause_max`. At least one is set.
@@ -39,8 +41,8 @@ pub struct Yield {
     pub leave: Fraction,
 }
 
-/// The priority class of requests that must leave the same part of a bucket. A higher number yields to all
-/// lower ones.
+/// A priority class: all requests that must leave the same part of a bucket for others. A higher number means
+/// a lower priority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Class(pub u8);
 
@@ -49,7 +51,7 @@ impl Class {
     pub const LIVE: Self = Self(0);
 }
 
-/// One tenant's requests of one class.
+/// The requests of one tenant in one priority class, which compete with others for a bucket's tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Sharer {
     pub class: Class,
@@ -57,24 +59,24 @@ pub struct Sharer {
     pub tenant: u64,
 }
 
-/// The part of a bucket that a request must leave.
+/// The part of a bucket that a request must leave unspent, for requests of higher priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Floor {
-    /// The part that is left for the classes that the request yields to.
+    /// The fraction of the bucket that is left for classes of higher priority.
     pub fixed: Fraction,
-    /// The further part that is due to the tenant's recent use, in millionths of the bucket. It decays while
-    /// the tenant takes nothing.
+    /// The extra part that the tenant must leave because of its recent use, in millionths of the bucket. It
+    /// decays while the tenant takes nothing.
     recent: i64,
     /// The cap on the effect of `recent`: the gap to the next class's floor. A tenant above the cap keeps
     /// this floor until `recent` has decayed below it.
     room: Fraction,
     half_life: Micros,
-    /// See [`Self::above`].
+    /// The level that the bucket must reach before the request passes. See [`Self::above`].
     threshold: Tokens,
 }
 
 impl Sharing {
-    /// Whether requests have floors.
+    /// Whether some requests must leave tokens in the bucket for others, because of `yield` or `fair_by`.
     #[must_use]
     pub fn has_floors(&self) -> bool {
         !self.yields.is_empty() || self.fair_by.is_some()
@@ -99,7 +101,8 @@ impl Sharing {
         Class(rank.and_then(|rank| u8::try_from(rank).ok()).unwrap_or(0))
     }
 
-    /// The class for operators: `live`, or the entries of `yield` that make it up.
+    /// The name of a priority class for operators: `live` for the highest, or else the entries of `yield`
+    /// that make it up.
     #[must_use]
     pub fn name_of(&self, class: Class) -> String {
         let leave = self.leaves().nth(class.0.into());
@@ -108,10 +111,11 @@ impl Sharing {
         if names.is_empty() { "live".into() } else { names.join(", ") }
     }
 
-    /// The floor of a request in this `class`, if its tenant has `lately` taken so much of the `limit`.
+    /// The floor of a request in this `class`, whose tenant has recently taken `lately` tokens of the
+    /// `limit`.
     ///
-    /// The tenants of a class spread over the room up to the next class's floor. So even the greediest comes
-    /// before all that yield to it.
+    /// The floors of a class's tenants spread over the gap up to the next class's floor. So even the
+    /// greediest tenant is served before all classes of lower priority.
     #[must_use]
     pub fn floor(&self, class: Class, lately: Tokens, limit: TokenBucket) -> Floor {
         let mut leaves = self.leaves().skip(class.0.into());
@@ -138,14 +142,15 @@ impl Floor {
         let own = self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size);
         let from =
             if self.threshold <= size { self.threshold } else { THRESHOLD_IF_UNREACHABLE.of_tokens(size) };
-        // Floors keep their order in the room above the threshold, without filling it.
+        // Compress the floors into the space above the threshold, so that they keep their order and do not
+        // fill it.
         let squeezed = (size - from).mul_div((size + own).0, size.0).percent(50);
         let raised = if cost.is_positive() && cost < from { from - cost + own.min(squeezed) } else { own };
         own.max(raised).min(size - cost).or_zero()
     }
 
-    /// This floor for a request that passes only above this `threshold`, as if it cost that much. Otherwise
-    /// small requests take each token before a large one with a lower floor finds enough.
+    /// This floor for a request that passes only once the bucket holds `threshold`, as if it cost that much.
+    /// Otherwise small requests would take each token before a large request with a lower floor finds enough.
     #[must_use]
     pub fn above(self, threshold: Tokens) -> Self {
         Self { threshold, ..self }

@@ -1,4 +1,5 @@
-//! What a policy inherits from its earlier versions and from wider rules, so that a change loses no counts.
+//! Decides what a policy inherits from its earlier versions, and from a gateway's less specific rules, so
+//! that changing policies loses no counts.
 
 use super::{GatewayLevel, Policy};
 use crate::amount::{Micros, Scale, TOKENS_MAX};
@@ -17,13 +18,14 @@ impl Policy {
             || self.meter.is_some()
     }
 
-    /// The scale of a policy that is new.
+    /// Whether a newly created policy counts whole tokens or millionths.
     #[must_use]
     pub fn usual_scale(&self) -> Scale {
         if self.needs_whole_scale() || self.keeps_usage.is_some() { Scale::Whole } else { Scale::Micro }
     }
 
-    /// This policy in the scale of its version `before`, if both can use the same buckets.
+    /// This policy, with the token scale (whole or millionths) of its previous version `before`, if both
+    /// versions can use the same buckets.
     #[must_use]
     pub fn continuing(self, before: &Self) -> Self {
         let is_same =
@@ -44,7 +46,8 @@ impl Policy {
         self.counted_as.as_ref().unwrap_or(&self.name)
     }
 
-    /// The path of a gateway's quota that has a bucket for each descriptor, in the policy's own size.
+    /// The policy's path of descriptors in a gateway's configuration. `None` unless it is a fixed-window
+    /// quota whose buckets are not shared between values and all have the same size.
     fn plain_path(&self) -> Option<&[GatewayLevel]> {
         let is_shared = self.matches.iter().any(|m| m.value.shared_as().is_some());
         let is_plain = self.period().is_some() && !is_shared && !self.is_sized();
@@ -55,7 +58,7 @@ impl Policy {
 /// Lets each new quota of a gateway use the buckets of the wider rule that its descriptors would match
 /// otherwise. A value that gets its own rule thus keeps its count, as in envoyproxy/ratelimit.
 ///
-/// `known` returns the [`Policy::counted_as`] of a name that is not new.
+/// For an existing policy name, `known` returns its [`Policy::counted_as`]. For a new name it returns `None`.
 pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Option<Arc<str>>>) {
     let mut rules: Vec<&mut Policy> =
         policies.iter_mut().filter(|policy| policy.plain_path().is_some()).collect();
@@ -79,6 +82,7 @@ pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Opti
     }
 }
 
+/// The specificity rank of a level with an exact value, which is the highest.
 const EXACT: u8 = 2;
 
 /// Ranks a rule's path by specificity. Of the rules that match a descriptor, the one with the greatest rank

@@ -1,4 +1,6 @@
-//! How a [`Policy`] is stored and sent. Each policy uses the oldest encoding that can express it.
+//! The binary encoding of a [`Policy`] for storage and transfer. Each policy uses the oldest encoding that
+//! can express it, so that older releases can read it. A *feature level* numbers what all of a cluster's
+//! members support.
 
 use super::{
     Charging, GatewayRule, KeyMatch, LimitOverride, Mode, OnPartition, OnStoreFailure, Plans, Policy,
@@ -11,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Fields are encoded by position, so new ones go into the [`Tail`].
+/// The serialized form of a `Policy`. Fields are encoded by position, so new ones go into the [`Tail`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct WirePolicy {
     name: Arc<str>,
@@ -26,7 +28,8 @@ pub(super) struct WirePolicy {
     tail: Tail,
 }
 
-/// The first two variants encode like the `shadow: bool` of released versions.
+/// The optional fields of a serialized policy. Later variants carry more of them, and the leading `bool` is
+/// `shadow`. The first two variants encode like the plain `shadow: bool` of released versions.
 #[derive(Serialize, Deserialize)]
 enum Tail {
     Enforced,
@@ -55,7 +58,7 @@ enum Tail {
 
 type Extras = (Option<Arc<Sharing>>, Option<Arc<Wording>>);
 
-/// The fields of feature level 5.
+/// The policy fields that were added at the cluster's feature level 5.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Extension {
     charge: Charging,
@@ -63,7 +66,7 @@ struct Extension {
     gateway: Option<Arc<GatewayRule>>,
 }
 
-/// The fields of feature level 6.
+/// The policy fields that were added at the cluster's feature level 6, mostly for customers and billing.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Metering {
     cost: Option<Arc<str>>,
@@ -74,7 +77,7 @@ struct Metering {
     counted_as: Option<Arc<str>>,
 }
 
-/// The fields of feature level 9, apart from the count of moves.
+/// The policy fields that were added at the cluster's feature level 9, apart from `Policy::moves`.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Level9Fields {
     then: Option<Arc<str>>,

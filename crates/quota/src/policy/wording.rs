@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Money has at least this many decimals, if its unit has them.
+/// The fewest decimals with which money is shown, unless its unit has fewer.
 const CENTS: usize = 2;
 
 /// A policy's `unit` and `explain`. At least one is set.
@@ -23,8 +23,8 @@ pub struct Denomination {
     pub per: u64,
 }
 
-/// Formats an `amount` of which `per` make one `symbol`, without rounding: `$1,250.00`, `$0.00001`,
-/// `2.50 EUR`.
+/// Formats an `amount` of tokens as money, where `per` tokens make one `symbol`. Never rounds: `$1,250.00`,
+/// `$0.00001`, `2.50 EUR`.
 #[must_use]
 pub fn money(symbol: &str, per: u128, amount: i128) -> String {
     let decimals = usize::try_from(per.checked_ilog10().unwrap_or(0)).unwrap_or(0);

@@ -10,7 +10,7 @@ pub struct Explanation {
     pub policy: Arc<str>,
     /// What the request needed of this limit.
     pub cost: u64,
-    /// The limit's [`LimitVerdict::known_remaining`], plus the credit that its `then` names.
+    /// The limit's [`LimitVerdict::known_remaining`], plus the prepaid credit that the limit falls back on.
     pub remaining: Option<u64>,
     /// The explanation as a sentence for end users, with amounts in the policy's unit.
     pub detail: String,

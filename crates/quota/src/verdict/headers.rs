@@ -1,4 +1,5 @@
-//! The names and formats of all rate limit header fields, in one place because their draft still changes.
+//! The names and formats of all rate limit response headers. They are in one place because the IETF draft
+//! that defines them still changes.
 
 use super::Verdict;
 use super::per_limit::{LimitVerdict, Reason};
@@ -9,11 +10,11 @@ use std::sync::Arc;
 /// A header field of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Header {
-    /// The quota policy.
+    /// `RateLimit-Policy`: the limit and its window.
     Policy,
-    /// The remaining quota and its reset time.
+    /// `RateLimit`: the remaining quota and its reset time.
     State,
-    /// The quota policy's tokens.
+    /// `X-RateLimit-Limit`: the limit's size in tokens.
     XLimit,
     /// The remaining whole tokens.
     XRemaining,
@@ -26,7 +27,7 @@ pub enum Header {
     Reset,
     /// Seconds until the same request can succeed.
     RetryAfter,
-    /// See [`Verdict::fault`].
+    /// The name of the internal fault that caused a denial. See [`Verdict::fault`].
     Reason,
 }
 
@@ -105,12 +106,12 @@ pub enum ResetFormat {
     Epoch,
 }
 
-/// What a listener's answers say in their header fields.
+/// Which rate limit headers a listener sends, and what they describe.
 #[derive(Clone, Debug, Default)]
 pub struct HeaderChoice {
     pub families: HeaderFamilies,
-    /// The fields with a single number describe the first of these policies that limits the request, in
-    /// place of its most restrictive limit.
+    /// The headers that hold a single number, such as `X-RateLimit-Limit`, describe the first of these
+    /// policies that limits the request. If none does, they describe the most restrictive limit.
     pub x_ratelimit_of: Arc<[Arc<str>]>,
     pub reset: ResetFormat,
 }
@@ -228,7 +229,7 @@ fn remaining_and_reset(limit: &LimitVerdict) -> Option<(u64, u64)> {
     (!limit.is_count_unknown).then_some((limit.remaining, seconds))
 }
 
-/// The reset in seconds since the Unix epoch. That of a denial is always after `now`.
+/// The limit's reset time in seconds since the Unix epoch. For a denial it is always after `now`.
 fn reset_at(limit: &LimitVerdict, now: Micros) -> u64 {
     let reset = until_reset(limit);
     // A window ends on a whole second. Rounding up would add one whenever `now` was read a little later.
@@ -254,12 +255,13 @@ fn whole_seconds(time: Micros) -> u64 {
     u64::try_from(time.ceil_seconds()).unwrap_or(0)
 }
 
-/// RFC 9651, section 3.3.1.
+/// Clamps `n` to the largest Structured Field integer (RFC 9651, section 3.3.1).
 fn sf_integer(n: u64) -> u64 {
     n.min(999_999_999_999_999)
 }
 
-/// RFC 9651, section 3.3.3: printable ASCII, with `"` and `\` escaped. Any other character becomes `_`.
+/// Appends `name` as a Structured Field string (RFC 9651, section 3.3.3): printable ASCII, with `"` and `\`
+/// escaped. Any other character becomes `_`.
 fn quoted(out: &mut String, name: &str) {
     out.push('"');
     if name.bytes().all(|b| matches!(b, b' '..=b'~') && b != b'"' && b != b'\\') {

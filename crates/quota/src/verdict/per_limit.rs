@@ -22,17 +22,18 @@ pub enum Reason {
     NoLease,
     /// The region's store did not answer.
     StoreUnavailable,
-    /// The cost does not fit, but the policy is a shadow.
+    /// The cost does not fit, but the policy is a shadow (dry run), so the request is allowed.
     Shadow,
     /// The bucket does not exist, and callers have reached the limit on new buckets.
     TooManyBuckets,
     /// The customer is suspended.
     Suspended,
-    /// The tokens count as spent, because data was lost or shares have moved.
+    /// The tokens count as spent to be safe, because data was lost or the limit was divided anew among
+    /// regions.
     Withheld,
-    /// The bucket has enough tokens, but reserves them for other classes or tenants.
+    /// The bucket has enough tokens, but keeps them for requests of higher priority or for other tenants.
     Yielded,
-    /// A caller has stopped the bucket for a time.
+    /// A caller has paused the bucket for a time.
     Paused,
 }
 
@@ -91,17 +92,18 @@ pub struct LimitVerdict {
     pub window: Option<Micros>,
     /// The bucket's capacity in whole tokens.
     pub burst: u64,
-    /// A token bucket's rate as it is written.
+    /// A token bucket's rate as the policy file states it: the amount and its unit of time.
     pub rate: Option<(u64, Unit)>,
     /// The tokens left, in whole tokens rounded down.
     pub remaining: u64,
-    /// Nothing could count the bucket, so `remaining` and `reset` mean nothing. Headers leave them out.
+    /// True if the bucket's count could not be read, so `remaining` and `reset` mean nothing. Headers leave
+    /// them out.
     pub is_count_unknown: bool,
     /// The tokens that all regions have used in the window, if the policy counts usage.
     pub used: Option<i64>,
     /// The whole tokens of a refund that the bucket had no room for.
     pub not_refunded: u64,
-    /// The descriptor brought its own limit, which holds in this region.
+    /// True if the descriptor carried Envoy's limit override, which applies in this region only.
     pub is_override: bool,
     /// The store is down, and `on_store_failure: local` has decided and counted instead.
     pub by_fallback: bool,
@@ -122,8 +124,9 @@ pub struct LimitVerdict {
     pub shadow: bool,
     /// Set if the policy comes from a gateway.
     pub gateway: Option<Arc<GatewayRule>>,
-    /// What this limit has paid. Set for a quota with `then` and for its credit, if the customer has credit.
-    /// The credit's verdict follows those of its quotas.
+    /// The part of the cost that this limit has paid. Set only for a quota that falls back on prepaid credit
+    /// (`then`) and for that credit, if the customer has credit. The credit's verdict follows those of its
+    /// quotas.
     pub payment: Option<Payment>,
 }
 
@@ -133,7 +136,8 @@ pub struct Payment {
     /// The whole tokens paid. Negative for a refund.
     pub paid: i64,
     pub is_credit: bool,
-    /// Whether responses report this limit. That holds either for the credit, or for all its quotas.
+    /// Whether this limit is the one that currently pays, so that responses report it. That is true either
+    /// for the credit, or for all its quotas.
     pub is_in_use: bool,
 }
 
@@ -231,8 +235,8 @@ impl LimitVerdict {
         }
     }
 
-    /// The tokens that were left for the request. `None` if nothing has counted them, or a pause or
-    /// suspension hides them.
+    /// The tokens that were left for the request. `None` if the count could not be read, or a pause or
+    /// suspension hides it.
     #[must_use]
     pub fn known_remaining(&self) -> Option<u64> {
         let is_hidden = self.is_count_unknown || matches!(self.reason, Reason::Paused | Reason::Suspended);
@@ -245,8 +249,9 @@ impl LimitVerdict {
         self.reason == Reason::StoreUnavailable && !self.by_fallback
     }
 
-    /// The limit for a protocol that knows only units of time. A token bucket's rate is stated in the first
-    /// unit in which it reaches the burst, so that it is never less than what remains.
+    /// The limit as an amount per period, for Envoy's protocol, which cannot state a burst. A token bucket's
+    /// rate is stated in the shortest unit of time in which it reaches the burst, so that the limit is never
+    /// less than the remaining tokens.
     #[must_use]
     pub fn in_unit(&self) -> (u64, Option<Period>) {
         let Some((amount, per)) = self.rate.filter(|(amount, _)| (1..self.burst).contains(amount)) else {
