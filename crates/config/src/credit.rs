@@ -1,4 +1,5 @@
-//! Checks that each `then` joins a quota with credit that can pay for the same requests.
+//! Validates each policy's `then`, which names the prepaid credit that pays once a quota is used up. The
+//! credit must be able to pay for the same requests as the quota.
 
 use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::yaml::YamlNode;
@@ -52,6 +53,7 @@ fn unknown(name: &str, policies: &[Option<Policy>]) -> Fault {
     (format!("`then` names no policy: {}", excerpt(name)), hint)
 }
 
+/// Why this policy cannot have a `then` at all, or `None` if it can.
 fn of_quota(quota: &Policy) -> Option<Fault> {
     let (problem, hint) = if quota.is_prepaid() {
         ("prepaid credit cannot have `then`: there is one step, and no chain", "remove it")
@@ -78,6 +80,7 @@ fn of_quota(quota: &Policy) -> Option<Fault> {
     Some((problem.into(), hint.into()))
 }
 
+/// Why `credit` cannot pay for the requests of `quota`, or `None` if it can.
 fn of_pair(quota: &Policy, credit: &Policy) -> Option<Fault> {
     let name = &credit.name;
     if !credit.is_prepaid() {

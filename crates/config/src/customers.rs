@@ -1,4 +1,6 @@
-//! Converts a customer's terms (its plan and own limits) from and to JSON.
+//! Converts a customer's *terms* from and to the JSON of the admin API. The terms are its plan, anchor
+//! (billing date), suspension and own limits. The *catalogue* lists the plans and limits that the policies
+//! offer.
 
 mod scheduled;
 
@@ -84,11 +86,11 @@ fn at<'a>(path: &'a [&str]) -> impl FnOnce(ValueError) -> FieldError + 'a {
     |error| FieldError { path: path.iter().map(ToString::to_string).collect(), error }
 }
 
-/// Applies `patch` to `base` as RFC 7396 does: `null` removes a field, and an absent one stays. A limit that
-/// the customer had `before` is accepted even if its policy is gone.
+/// Applies the JSON merge `patch` (RFC 7396) to the customer's terms `base`: `null` removes a field, and an
+/// absent one stays. A limit that the customer had `before` is accepted even if its policy is gone.
 ///
 /// # Errors
-/// The first fault.
+/// The first invalid field.
 pub fn patched(
     (name, before): (&str, Option<&CustomerTerms>),
     mut base: CustomerTerms,
@@ -127,8 +129,9 @@ pub fn patched(
     Ok(base)
 }
 
-/// Parses an anchor. A time without an offset is in the policies' zone, unless it equals in UTC the anchor
-/// that the customer had `before`. That anchor stays, so that a repeated import moves no period.
+/// Parses a customer's anchor (billing date). A time without an offset is in the policies' time zone. The
+/// exception is a time that, read as UTC, equals the anchor that the customer had `before`. That anchor
+/// stays, so that repeating an import moves no billing period.
 fn anchor(text: &str, before: Option<&CustomerTerms>, catalogue: &Catalogue) -> Result<Micros, ValueError> {
     let in_utc = time(text)?;
     let is_kept = before.is_some_and(|terms| terms.anchor == Some(in_utc));
@@ -251,7 +254,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// An amount as [`patched`] reads it.
+/// A limit's size as JSON, in the form that [`patched`] reads.
 #[must_use]
 pub fn to_json(amount: Amount) -> Value {
     match amount {

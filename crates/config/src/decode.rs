@@ -42,12 +42,12 @@ impl ValueError {
     }
 }
 
-/// The entries of a mapping whose keys are known.
+/// A YAML mapping whose allowed keys are known, with methods that read and validate their values.
 pub struct Mapping<'n> {
     position: &'n Position,
     path: &'n str,
     entries: &'n [(Key, YamlNode)],
-    /// Known keys of which the mapping has a probable misspelling.
+    /// The allowed keys that the mapping seems to contain in misspelt form.
     misspelt: Vec<&'n str>,
 }
 
@@ -136,7 +136,7 @@ impl<'n> Mapping<'n> {
     }
 }
 
-/// An unknown key as a message may show it, and a hint.
+/// An unknown key in a form that is safe to show in a message, and a hint.
 fn describe_unknown(key: &Key, known: &[&str]) -> (String, String) {
     let name = key.name.as_str();
     // Without a space after the colon, the value is part of the key, and it may be a secret.

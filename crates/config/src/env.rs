@@ -10,7 +10,8 @@ use std::ffi::OsString;
 
 const PREFIX: &str = "QUORATE_";
 
-/// Variables that belong to the command line, telemetry or wrapper scripts.
+/// The `QUORATE_` variables that override no setting, because they belong to the command line, telemetry or
+/// wrapper scripts.
 pub const NOT_SETTINGS: &[&str] = &[
     "QUORATE_LOG",
     "QUORATE_CONFIG",

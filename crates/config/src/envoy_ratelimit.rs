@@ -1,4 +1,5 @@
-//! Converts envoyproxy/ratelimit configuration to policies, to import or to follow it.
+//! Converts envoyproxy/ratelimit configuration to policies. An *import* converts it once, into a policy file.
+//! To *follow* it means to use it directly, and to convert it again whenever it changes.
 //!
 //! The keys, validation, matching and windows follow that project's `src/config/config_impl.go` and README at
 //! commit f2fb157 (July 2026). Comments in this module call it "upstream".

@@ -30,7 +30,7 @@ pub struct Diagnostics {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     pub position: Position,
-    /// Never contains a secret.
+    /// What is wrong. Never contains a secret.
     pub problem: String,
     /// How to fix the problem.
     pub hint: String,

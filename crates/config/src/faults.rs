@@ -6,7 +6,7 @@ use super::limits;
 use quorate_quota::limit::{Algorithm, Limit, Quota};
 use quorate_quota::policy::{Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX};
 
-/// What `on_fault: serve` stands for.
+/// The settings that `on_fault: serve` stands for, as (key, value).
 const SERVE: [(&str, &str); 2] = [("on_partition", "local"), ("on_store_failure", "allow_and_count")];
 
 /// Reads a policy's `on_partition` and `on_store_failure`. `limit` and `mode` are `None` if they failed to

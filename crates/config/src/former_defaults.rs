@@ -21,8 +21,8 @@ pub fn of_file(path: &Path, config: &Config, is_upgrading: bool) -> Diagnostics 
     warnings
 }
 
-/// Adds the warnings for the region file with this `root`. A region `is_upgrading` if its `data_dir` is still
-/// that of an earlier release.
+/// Adds warnings about changed defaults for the region file whose YAML tree is `root`. A region
+/// `is_upgrading` if its `data_dir` was written by an earlier release.
 pub fn warn(root: &YamlNode, config: &Config, is_upgrading: bool, warnings: &mut Diagnostics) {
     let place = |key| root.get(key).map_or(&Position::START, |node| &node.position);
     if let Some(keys) = closed_listeners(root, config, is_upgrading) {

@@ -1,4 +1,5 @@
-//! The settings for following a gateway, and for running in envoyproxy/ratelimit's container.
+//! The settings for taking policies from a gateway's rate limit configuration, and for running as a drop-in
+//! replacement in envoyproxy/ratelimit's container.
 
 use super::secrets::Secret;
 use super::url::PeerUrl;
@@ -14,6 +15,7 @@ pub struct Gateway {
     pub defaults: Option<PathBuf>,
 }
 
+/// One source of a gateway's rate limit configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GatewaySource {
     /// A folder of envoyproxy/ratelimit's files.
@@ -22,7 +24,8 @@ pub enum GatewaySource {
 }
 
 impl GatewaySource {
-    /// Unique within a region. Sources with the same name in different regions are expected to agree.
+    /// The source's name, which is unique within a region. Sources with the same name in different regions
+    /// are expected to agree.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -48,7 +51,7 @@ pub struct Xds {
     /// The node id for which the server has a configuration.
     pub node: String,
     pub node_metadata: Vec<(String, String)>,
-    /// Sent with each stream. They may hold credentials.
+    /// The gRPC headers sent with each xDS stream. They may hold credentials.
     pub headers: Vec<(String, Secret)>,
     /// Present exactly if the URL is `https`.
     pub tls: Option<XdsTls>,
@@ -64,7 +67,7 @@ pub struct XdsTls {
     pub server_name: Option<String>,
 }
 
-/// The variables of envoyproxy/ratelimit that have no key in `region.yaml`.
+/// The settings from envoyproxy/ratelimit's environment variables that have no key in `region.yaml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RatelimitOptions {
     /// The daemon belongs to no cluster, and only shares a Redis with other standalone daemons.
@@ -74,17 +77,17 @@ pub struct RatelimitOptions {
     pub prometheus: Option<(SocketAddr, String)>,
     /// A statsd server as `HOST:PORT`, and the time between two flushes.
     pub statsd: Option<(String, Duration)>,
-    /// `caller_tls` applies to gRPC only.
+    /// True if the HTTP listener has no TLS even with `caller_tls`, which then applies to gRPC only.
     pub plain_http: bool,
     /// Connections of this age are closed gracefully, so that callers spread over new daemons.
     pub connection_age_max: Duration,
-    /// The overall answer is always OK.
+    /// True if every request is answered with OK overall, even when it is over a limit.
     pub shadow_mode: bool,
-    /// Every limit has `quota_mode`.
+    /// True if every limit has `quota_mode`: a request passes while at least one of its limits has room.
     pub quota_mode: bool,
     /// The names of the header fields for the limit, the remainder and the reset time.
     pub headers: Option<[String; 3]>,
-    /// The region file's `limit_headers` replace [`Self::headers`].
+    /// True if the region file's `limit_headers` are sent in place of [`Self::headers`].
     pub own_headers: bool,
     /// Answers repeat the request in their dynamic metadata.
     pub dynamic_metadata: bool,

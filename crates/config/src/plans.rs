@@ -1,4 +1,5 @@
-//! Parses a policy's `customer_key`, `plans` and `usage`, and checks what meters and prepaid credit need.
+//! Parses a policy's `customer_key`, `plans` and `usage`. Also validates meters (policies that only count
+//! usage) and prepaid credit.
 
 use super::decode::{self, Mapping, ValueError};
 use super::error::{Diagnostics, did_you_mean, excerpt};
@@ -66,7 +67,7 @@ pub(super) fn normalized_name(name: &str) -> String {
     name.to_lowercase().replace(['-', '_', ' '], "")
 }
 
-/// Adds to a meter its `customer_key`, and the windows of its `usage`.
+/// Reads the `customer_key` and `usage` of a meter, which is a policy that only counts usage, into `policy`.
 pub(super) fn read_meter(fields: &Mapping<'_>, policy: Policy, errors: &mut Diagnostics) -> Option<Policy> {
     let key = fields.read_or("customer_key", None, errors, |text| customer_key(text, &policy).map(Some));
     let usage = Mapping::of(fields.get("usage")?, "usage", &["per", "time_zone", "keep"], errors)?;
@@ -95,8 +96,8 @@ pub(super) fn read_meter(fields: &Mapping<'_>, policy: Policy, errors: &mut Diag
     Some(Policy { meter: Some(per), calendar, plans, keeps_usage: Some(keep?), ..policy }.as_written())
 }
 
-/// Checks what prepaid credit needs, and returns its reserve. That is always none, because credit has no end
-/// of a window that would make up for a lost reserve.
+/// Validates a prepaid credit policy, and returns its reserve (the part that regions may spend without a
+/// lease). That is always zero, because credit has no next window that would make up for a lost reserve.
 fn prepaid(fields: &Mapping<'_>, policy: &Policy, errors: &mut Diagnostics) -> Option<Reserve> {
     let (key, needs, hint) = if fields.get("customer_key").is_none() {
         ("limit", "a `customer_key`", "add the key of `match` whose value names the customer")
@@ -188,6 +189,7 @@ fn keep(node: &YamlNode, policy: &Policy, errors: &mut Diagnostics) -> Option<Mi
     kept_for(&Mapping::of(node, "usage", &["keep"], errors)?, errors)
 }
 
+/// Reads `usage.keep`: how long usage is kept after its window ends.
 fn kept_for(fields: &Mapping<'_>, errors: &mut Diagnostics) -> Option<Micros> {
     fields.require("keep", "say for how long after a window's end, such as `keep: 40d`", errors)?;
     fields.read("keep", errors, |text| {

@@ -84,7 +84,7 @@ const LIMIT_ONLY_KEYS: &[&str] = &[
     "unit",
     "explain",
 ];
-/// The keys of a limit that are also valid in a meter.
+/// The keys of `LIMIT_ONLY_KEYS` that are also valid in a meter: an unlimited policy that counts usage.
 const METER_KEYS: &[&str] = &["customer_key", "cost", "usage", "charge", "unit"];
 
 const NAME_BYTES_MAX: usize = 128;
@@ -122,7 +122,8 @@ pub fn read(
     errors.into_result(policies)
 }
 
-/// Reads how a limit is shared, for a gateway's defaults. The mode is `strict` unless `fields` names another.
+/// Reads an entry of a gateway's defaults file: the mode and the other settings for sharing a limit among
+/// regions. The mode is `strict` unless `fields` names another.
 pub(super) fn read_settings(
     fields: &Mapping<'_>,
     regions: Option<&[RegionName]>,
@@ -199,8 +200,8 @@ impl PolicyReader<'_> {
         }
     }
 
-    /// Reads a policy that has no limit, but the key `instead`, such as `unlimited`. It may also have the
-    /// `allowed` keys. The caller fills in name, domain and matches.
+    /// Reads a policy that has the key `instead`, such as `unlimited`, in place of a limit. Of the keys that
+    /// need a limit, it may have only the `allowed` ones. The caller fills in name, domain and matches.
     fn without_limit(
         &mut self,
         fields: &Mapping<'_>,
@@ -489,7 +490,7 @@ impl PolicyReader<'_> {
     }
 }
 
-/// Restricts the characters, because the name appears in headers and metric labels.
+/// Validates a policy's name. Its characters are restricted, because it appears in headers and metric labels.
 pub(super) fn policy_name(text: &str) -> Result<Arc<str>, ValueError> {
     let fits = (1..=NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_./:".contains(&b));

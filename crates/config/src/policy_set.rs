@@ -6,7 +6,8 @@ use quorate_quota::matching::CHARGES_MAX;
 use quorate_quota::policy::{Policy, ValueMatch};
 use std::collections::HashMap;
 
-/// The most bytes of encoded policies. One log entry of 1 MiB holds them, with the regions or the reason.
+/// The most bytes of all policies when encoded. They must fit in one Raft log entry of 1 MiB, beside the list
+/// of regions or the reason for the change.
 const ENCODED_BYTES_MAX: usize = 1_020 * 1_024;
 
 /// Reports policies that a cluster could not commit or enforce. `nodes` holds their YAML.
@@ -39,7 +40,8 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
     }
 }
 
-/// The values that match, whether or not they share a bucket.
+/// `value` without its `shared` or `group` setting, so that patterns which accept the same values compare
+/// equal.
 fn pattern(value: &ValueMatch) -> ValueMatch {
     match value {
         ValueMatch::Shared(text) if text.is_empty() => ValueMatch::Any,

@@ -1,4 +1,5 @@
-//! Reads a file of tests for `quorate test`.
+//! Reads a YAML file of policy tests for `quorate test`. A test is a list of steps, such as requests and
+//! waits, with their expected results.
 
 mod steps;
 
@@ -20,7 +21,7 @@ const NAME_BYTES_MAX: usize = 500;
 /// Midnight UTC on Monday, 1 January 2024, when a window of every calendar unit begins.
 const START_DEFAULT: Micros = Micros::seconds(1_704_067_200);
 
-/// A file of tests, with what it names of other files.
+/// A file of policy tests, with the policies and region settings that it refers to.
 #[derive(Clone, Debug)]
 pub struct TestFile {
     pub policies: Vec<Policy>,
@@ -29,12 +30,12 @@ pub struct TestFile {
     pub tests: Vec<Test>,
 }
 
-/// Steps that begin with unused limits.
+/// One test: a list of steps that starts with all limits unused.
 #[derive(Clone, Debug)]
 pub struct Test {
     pub name: String,
     pub start: Micros,
-    /// Registers the file's customers and then the test's, before the first step.
+    /// The steps that register the file's customers and then the test's own, before the test's first step.
     pub setup: Vec<Step>,
     pub steps: Vec<Step>,
 }
@@ -80,7 +81,7 @@ fn tree(file: &Path) -> Result<YamlNode, ConfigError> {
     yaml::parse(file, &file::read(file)?).map_err(ConfigError::Invalid)
 }
 
-/// A mapping without its other keys.
+/// A copy of the mapping `root` with only this `key`.
 fn only(root: &YamlNode, key: &str) -> YamlNode {
     let entries = if let Value::Map(entries) = &root.value { &entries[..] } else { &[] };
     let value = Value::Map(entries.iter().filter(|(of, _)| of.name == key).cloned().collect());
@@ -127,7 +128,7 @@ fn setup(fields: &Mapping<'_>, reader: &steps::Reader<'_>, errors: &mut Diagnost
     decode::items(list, "customers", errors).and(steps.into_iter().collect())
 }
 
-/// A list without items would pass, and test nothing.
+/// The items of a list, which must not be empty: an empty list would pass and test nothing.
 fn not_empty<'n>(node: &'n YamlNode, name: &str, errors: &mut Diagnostics) -> Option<&'n [YamlNode]> {
     let items = decode::items(node, name, errors)?;
     if items.is_empty() {

@@ -23,7 +23,8 @@ pub fn policies(policies: &[Policy]) -> String {
     policies_and_followed(policies, &[])
 }
 
-/// The text of a policy file in which `followed` stand below [`FOLLOWED_HEADING`].
+/// The text of a policy file with the operator's `own` policies, and below [`FOLLOWED_HEADING`] the
+/// `followed` ones, which come from gateways.
 #[must_use]
 pub fn policies_and_followed(own: &[Policy], followed: &[Policy]) -> String {
     if own.is_empty() && followed.is_empty() {
@@ -53,7 +54,7 @@ pub fn policy(policy: &Policy) -> String {
     format!("{{ {} }}", fields.join(", "))
 }
 
-/// Keys and values, each value on one line.
+/// A policy's YAML keys and values, each value on one line.
 fn fields(policy: &Policy) -> Vec<(&'static str, String)> {
     let matches: Vec<String> = policy.matches.iter().map(key_match).collect();
     let mut fields = vec![

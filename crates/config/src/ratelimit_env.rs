@@ -1,7 +1,8 @@
 //! Configures a daemon from the environment of envoyproxy/ratelimit's container.
 //!
-//! `keys` fills the keys of `region.yaml` that an own file and `QUORATE_` variables leave open. `options`
-//! reads the variables that have no key, and `others` those that are refused or have no effect.
+//! `keys` fills the keys of `region.yaml` that the operator's region file and `QUORATE_` variables leave
+//! unset. `options` reads the variables that have no key, and `others` those that are refused or have no
+//! effect.
 
 mod keys;
 mod options;

@@ -1,4 +1,7 @@
 //! Parses and validates `region.yaml` into a [`Config`].
+//!
+//! A region's *member* is its main daemon, which votes in Raft. A *replica* is a further daemon that serves
+//! from the member's Redis. A *standby* takes the leases while the member is down. A *witness* only votes.
 
 mod admin_hosts;
 mod callers;
@@ -70,7 +73,7 @@ pub const KEYS: &[&str] = &[
 const STORE: &[&str] = &["redis", "embedded"];
 const REDIS: &[&str] = &["url", "url_file", "tls", "timeout", "replace_installation", "placement"];
 const REDIS_TLS: &[&str] = &["ca", "cert", "key"];
-/// Keys that a witness must not have.
+/// The keys for serving callers, which a witness (a daemon that only votes) must not have.
 const SERVING_KEYS: &[&str] = &[
     "store",
     "unmatched",
@@ -515,7 +518,8 @@ fn from_env(node: &YamlNode) -> bool {
     matches!(node.position, Position::Env(_))
 }
 
-/// Maps an absent section to `Some(None)`, and an invalid one to `None`.
+/// Turns an optional section's result into the readers' convention: `Some(None)` if it is absent, and `None`
+/// if it is invalid.
 fn transpose<T>(value: Option<Option<T>>) -> Option<Option<T>> {
     match value {
         Some(None) => None,
@@ -528,7 +532,8 @@ fn unmatched(text: &str) -> Result<Unmatched, ValueError> {
     choice(text, &[("allow", Unmatched::Allow), ("deny", Unmatched::Deny)])
 }
 
-/// Reads only the keys that decide what a request matches, so that the file's secrets need not be available.
+/// Reads only `forward_auth` and `unmatched`, which decide what a request matches, so that the file's secrets
+/// need not be available.
 pub(super) fn read_matching(
     file: &Path,
     root: &YamlNode,

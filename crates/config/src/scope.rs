@@ -1,4 +1,5 @@
-//! Reads a policy's `only`, `except`, `replaces` and `prices`.
+//! Reads a policy's *scope*: its `only`, `except`, `replaces` and `prices`. They decide which matching
+//! requests it counts, and at what cost.
 
 pub(super) mod together;
 
@@ -11,7 +12,8 @@ use quorate_quota::matching::ATTRIBUTES_MAX;
 use quorate_quota::policy::{Clause, Condition, Pattern, Policy, Price, RouteError, Scope, ValueMatch};
 use std::sync::Arc;
 
-/// The most items of one list. All policies together must also fit in one entry of the log.
+/// The most items in one list of conditions, values, names or prices. All policies together must also fit in
+/// one Raft log entry.
 const ITEMS_MAX: usize = 10_000;
 const PRICE_MAX: u64 = 1_000_000_000;
 const PATTERN: &[&str] = &["value", "network", "route", "absent"];

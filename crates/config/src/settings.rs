@@ -1,4 +1,7 @@
 //! The validated settings of `region.yaml`.
+//!
+//! A region's *member* is its main daemon, which votes in Raft and takes leases. A *replica* is a further
+//! daemon that serves from the member's Redis. A *witness* only votes.
 
 use super::gateway::{Gateway, RatelimitOptions};
 use super::secrets::Secret;
@@ -19,7 +22,7 @@ pub const REGION_DEFAULT: &str = "main";
 pub const CLUSTER_DEFAULT: &str = "default";
 /// The default IPv6 prefix length for `client-ip`. Providers give each customer at least a /64.
 pub const IPV6_PREFIX: u8 = 64;
-/// The default sampling rate: one request in a hundred.
+/// The default sampling rate of traces, in parts per million: one request in a hundred.
 const SAMPLING_PPM: u32 = 10_000;
 
 /// The settings of one region's daemon.
@@ -28,7 +31,7 @@ pub struct Config {
     /// This region; one of [`Cluster::regions`].
     pub region: RegionName,
     pub role: Role,
-    /// A replica's name in its member's lists. Defaults to the host name.
+    /// The name under which the region's member lists this replica. Defaults to the host name.
     pub name: Option<String>,
     /// The threads that serve callers. Defaults to one for each core.
     pub workers: Option<usize>,
@@ -45,16 +48,16 @@ pub struct Config {
     pub drain_within: Duration,
     /// How long the region keeps its leases once it cannot reach a majority.
     pub liveness: Duration,
-    /// How long a step of the wall clock must last before windows follow it.
+    /// How long a jump of the wall clock must persist before quota windows follow it.
     pub clock_hold: Duration,
     /// The regions that share the limits.
     pub cluster: Cluster,
     /// The policy file. It gives a new cluster its first policies, and its changes apply at a start or at
     /// SIGHUP.
     pub policies: Option<PathBuf>,
-    /// Set instead of `policies` if the region follows a gateway.
+    /// Set instead of `policies` if the region takes its policies from a gateway's configuration.
     pub gateway: Option<Gateway>,
-    /// Set if the daemon runs as `/bin/ratelimit`.
+    /// Set if the daemon runs as `/bin/ratelimit`, a drop-in replacement for envoyproxy/ratelimit.
     pub ratelimit: Option<Arc<RatelimitOptions>>,
     pub unmatched: Unmatched,
     /// Mutual TLS between regions. Without it all of [`Cluster::regions`] and [`Listen::peer`] are on
@@ -70,7 +73,8 @@ pub struct Config {
     pub admin_tls: Option<AdminTls>,
     /// The public names under which the admin listener may be read, in lower case.
     pub admin_hosts: BTreeSet<Arc<str>>,
-    /// Even reads that name no tenant, such as metrics, need the admin token. Set only if there is one.
+    /// Whether even reads that name no tenant, such as metrics, need the admin token. True only if there is a
+    /// token.
     pub admin_reads_need_token: bool,
     pub caller_tls: Option<CallerTls>,
     /// If set, every request needs a bearer token from this file. See
@@ -91,7 +95,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// The settings with which the daemon takes part in Raft. A standby does so as a witness of its own name.
+    /// The settings with which the daemon takes part in Raft. A standby joins as a witness (a voter without
+    /// callers), under its region's name plus a suffix.
     #[must_use]
     pub fn as_cluster_member(&self) -> Self {
         let mut config = self.clone();
@@ -115,7 +120,7 @@ impl Config {
 /// What a daemon does for its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Votes, leases and serves callers. A region has one.
+    /// The region's main daemon: it votes in Raft, takes leases and serves callers. A region has one.
     Member,
     /// Only serves callers, from the member's Redis. Its [`Cluster`] has no regions.
     Replica,
@@ -156,13 +161,13 @@ impl std::fmt::Display for CallerAddress {
 /// A daemon's listeners. Port 0 lets the system choose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen {
-    /// Decisions over HTTP.
+    /// Where callers ask for decisions over HTTP.
     pub http: CallerAddress,
-    /// Decisions over gRPC.
+    /// Where callers ask for decisions over gRPC.
     pub grpc: CallerAddress,
     /// Traffic from other regions.
     pub peer: SocketAddr,
-    /// Health, metrics, state, console, policies.
+    /// The address for health checks, metrics, the console and the admin API.
     pub admin: SocketAddr,
 }
 
@@ -197,7 +202,8 @@ pub enum Placement {
     Customer,
 }
 
-/// Which stopped installation's Redis a member may take over, even though it had customers or usage.
+/// Lets this daemon take over a Redis whose data belongs to another, stopped installation of Quorate, even
+/// though that had customers or usage. Names the installation by its id, or accepts any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplaceInstallation {
     Id(u64),
@@ -216,7 +222,7 @@ pub struct RedisTls {
 /// The regions that share the limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// Peers of a cluster with another name are refused.
+    /// The cluster's name. Peers that give another name are refused.
     pub name: Arc<str>,
     /// The initial voters, 1 to [`REGIONS_MAX`]. They are sorted by name, so every region assigns the same
     /// ids.
@@ -225,9 +231,9 @@ pub struct Cluster {
     pub witnesses: Vec<RegionName>,
     /// The longest round trip between two regions that Raft's timeouts must tolerate.
     pub rtt_max: Duration,
-    /// Whether the `regions` may found a new cluster. False if they only join a cluster that began as one
-    /// region: new regions that cannot reach that one would otherwise found a second cluster, with the whole
-    /// of every limit.
+    /// Whether the `regions` may found a new cluster. False if they are meant to join a cluster that began as
+    /// one region. If they could not reach that region, they would otherwise found a second cluster, which
+    /// would admit every limit again.
     pub may_found: bool,
 }
 
@@ -306,9 +312,10 @@ pub struct CallerLimits {
     pub new_buckets_per_second: u32,
     /// The number of keys in the store above which the region creates buckets only for customers.
     pub buckets: u64,
-    /// The daemon's memory for buckets that need a lease.
+    /// The daemon's memory, in MiB, for tracking buckets that need a lease.
     pub lease_memory_mib: u32,
-    /// The number of usage rows above which the region's reports add no rows for unregistered names.
+    /// The number of rows in the table of billed usage above which the region adds no rows for tenants that
+    /// are not registered customers.
     pub usage_rows: u32,
 }
 
@@ -326,7 +333,8 @@ impl Default for CallerLimits {
     }
 }
 
-/// Limits on receipts: what the store remembers of requests with an id or named costs.
+/// The lifetime and memory limit of receipts. A receipt is what the store remembers of a request with an id
+/// or named costs, for retries and settlements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipts {
     pub ttl: Duration,
@@ -410,7 +418,7 @@ pub enum AttributeSource {
 pub struct Telemetry {
     /// The OTLP/gRPC endpoint for traces. `None` disables the export.
     pub otlp: Option<Arc<str>>,
-    /// The sampling rate for requests whose caller made no sampling decision.
+    /// The fraction of requests to trace, in parts per million, if the caller made no sampling decision.
     pub sampling_ppm: u32,
     pub log: LogFormat,
     /// Log levels by module. `None` uses the default.

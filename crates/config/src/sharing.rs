@@ -1,4 +1,5 @@
-//! Reads a policy's `yield`, `fair_by` and `pause_max`.
+//! Reads a policy's `yield` (requests of lower priority), `fair_by` (equal parts for tenants) and `pause_max`
+//! (how long callers may pause a bucket).
 
 use super::decode::{self, KEY_BYTES_MAX, Mapping, ValueError};
 use super::error::Diagnostics;

@@ -1,4 +1,4 @@
-//! Keeps a spreadsheet from taking a caller's text for a formula.
+//! Escapes CSV cells, so that a spreadsheet does not run a caller's text as a formula.
 
 use std::borrow::Cow;
 

@@ -144,10 +144,11 @@ fn warn_of_customer_keys(root: &YamlNode, warnings: &mut Diagnostics) {
     }
 }
 
-/// How the warning about two similar plans ends.
+/// The hint that ends the warning about two plans with similar names.
 pub const PLANS_HINT: &str = "if they are one, spell it the same in every policy";
 
-/// The warnings about plans, for policies that have no file.
+/// The warnings about plan names that look like misspellings of each other, for policies that did not come
+/// from a file.
 pub fn of_plans(policies: &[Policy]) -> impl Iterator<Item = String> {
     let plans = policies.iter().filter_map(|policy| policy.plans.as_ref());
     let similar = similar_plans(plans.map(|plans| plans.amounts.keys().map(|name| (&**name, ())).collect()));

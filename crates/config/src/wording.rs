@@ -1,4 +1,5 @@
-//! Reads a policy's `unit` and `explain`.
+//! Reads a policy's `unit` (how its tokens are displayed, such as in dollars) and `explain` (whether a denial
+//! names the policy).
 
 use super::decode::{self, Mapping, ValueError};
 use super::error::{Diagnostics, excerpt};

@@ -6,7 +6,8 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use quorate_quota::zone::{SHIFTS_UNTIL_S, Shift, Zone};
 
-/// The start of 2024. No running window began earlier, so earlier changes of a zone's offset are left out.
+/// The start of 2024. No current quota window began earlier, so earlier changes of a zone's UTC offset are
+/// left out.
 const SHIFTS_FROM: Timestamp = Timestamp::constant(1_704_067_200, 0);
 
 /// Parses a name such as `Europe/Berlin`, or a fixed offset such as `+05:30`. `UTC` yields `None`.

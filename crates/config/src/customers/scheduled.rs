@@ -1,4 +1,8 @@
-//! Reads the scheduled changes in a customer's JSON: `at` and `until`, and the list `scheduled` of an import.
+//! Reads the scheduled changes in a customer's JSON: the times `at` and `until`, and the list `scheduled` of
+//! an import.
+//!
+//! A customer's *terms* are its plan, billing date, suspension and own limits. A *running* change has begun
+//! and will be reverted. A *row* is one customer in an import file.
 
 use super::{FieldError, at, fault, in_zone, patched, to_json};
 use quorate_quota::amount::Micros;
@@ -7,7 +11,7 @@ use quorate_quota::customers::{
 };
 use serde_json::{Map, Value, json};
 
-/// Stands for the end of the customer's period in `at` and `until`.
+/// The value of `at` or `until` that stands for the end of the customer's billing period.
 const PERIOD_END: &str = "period-end";
 /// The fields allowed in an entry of `scheduled`. An import reads only the first five.
 const ENTRY_FIELDS: &[&str] = &["at", "until", "set", "before", "period_end", "id", "change", "by", "reason"];
@@ -26,12 +30,13 @@ pub enum Intent {
     Patch,
     /// The JSON is the whole customer. Only a field whose value changes overrules its scheduled changes.
     Replace,
-    /// The JSON is a row of a file that may be imported repeatedly. A field may also have the value that a
-    /// running temporary change will restore, and `scheduled` replaces the scheduled changes.
+    /// The JSON is one customer in a file that may be imported repeatedly. A field counts as unchanged also
+    /// if it has the value to which a temporary change will revert. The list `scheduled` replaces the
+    /// scheduled changes.
     Import,
 }
 
-/// Reads changes of one customer.
+/// Reads JSON that changes one customer, at once or on a schedule.
 pub struct Reader<'a> {
     pub name: &'a str,
     /// The customer before the change. `None` if it is not registered.
@@ -39,8 +44,8 @@ pub struct Reader<'a> {
     pub catalogue: &'a Catalogue,
     /// The cluster time.
     pub now: Micros,
-    /// Gives the end of the period that contains a time, assuming that the customer has the given terms from
-    /// now.
+    /// Returns the end of the billing period that contains a time, assuming that the customer has the given
+    /// terms from now.
     pub period_end: &'a dyn Fn(&CustomerTerms, Micros) -> Option<Micros>,
 }
 
@@ -51,10 +56,10 @@ pub fn has_dates(fields: &Value) -> bool {
 }
 
 impl Reader<'_> {
-    /// The customer after these `fields`, which are [applied](patched) to `base`.
+    /// The customer that results from [applying](patched) the JSON `fields` to the terms `base`.
     ///
     /// # Errors
-    /// The first fault.
+    /// The first invalid field.
     pub fn read(
         &self,
         base: CustomerTerms,
@@ -75,8 +80,8 @@ impl Reader<'_> {
         } else if intent == Intent::Import && !fields["scheduled"].is_null() {
             next = self.imported(&undated, &wanted)?;
         } else {
-            // A response that is sent back (it has `scheduled`) names every field, so naming one means
-            // nothing.
+            // A client may send back a whole response, which has `scheduled`. That names every field, so
+            // there only changed values count.
             let is_named = intent == Intent::Patch && fields["scheduled"].is_null();
             let mut settings =
                 wanted.settings(&next.terms, &if is_named { named(fields) } else { Vec::new() });
@@ -135,8 +140,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads an imported row that has `scheduled`. `shown` is the terms that its other `fields` give. Applies
-    /// the changes that have become due since the row was saved.
+    /// Reads an imported customer that has `scheduled`. `shown` is the terms that its other `fields` give.
+    /// Applies the changes that have become due since the customer was exported.
     fn imported(&self, fields: &Value, shown: &CustomerTerms) -> Result<TermsAndSchedule, FieldError> {
         let entries = fields["scheduled"].as_array().filter(|entries| entries.len() <= SCHEDULED_MAX);
         let entries = entries.ok_or_else(|| {
@@ -148,7 +153,8 @@ impl Reader<'_> {
         let mut changes = Vec::new();
         for (index, entry) in entries.iter().enumerate() {
             let (change, before) = self.entry(entry).map_err(within(&["scheduled", &index.to_string()]))?;
-            // The row shows the value of a running change, unless somebody has edited that field.
+            // The imported fields include the values of temporary changes. Revert them, unless somebody has
+            // edited that field in the file.
             let is_shown = |hidden: &&Setting| change.settings.contains(&hidden.value_in(shown));
             before.iter().filter(is_shown).for_each(|hidden| hidden.apply(&mut terms));
             changes.push(change);
@@ -159,7 +165,8 @@ impl Reader<'_> {
         Ok(TermsAndSchedule { terms, scheduled })
     }
 
-    /// Reads an entry of `scheduled`: the change, and the earlier settings that it hides while it runs.
+    /// Reads an entry of `scheduled`. Returns the change, and the previous settings that it temporarily
+    /// overrides.
     fn entry(&self, entry: &Value) -> Result<(ScheduledChange, Vec<Setting>), FieldError> {
         let example = r#"write one such as {"at": "2026-04-01", "set": {"plan": "pro"}}"#;
         let keys = entry.as_object().ok_or_else(|| fault(&[], "is no object", example))?.keys();
@@ -199,7 +206,7 @@ impl TermsAndSchedule {
     }
 }
 
-/// Refuses a change that sets nothing. The error names the field `key`.
+/// Refuses a change that ends before it begins, or that sets nothing. The latter error names the field `key`.
 fn checked(change: ScheduledChange, key: &str) -> Result<ScheduledChange, FieldError> {
     if change.until.is_some() && change.until <= change.at {
         return Err(fault(&["until"], "is not after `at`", "write a later time"));
@@ -214,6 +221,7 @@ fn checked(change: ScheduledChange, key: &str) -> Result<ScheduledChange, FieldE
     Ok(change)
 }
 
+/// Prefixes an error's field path with `path`.
 fn within<'a>(path: &'a [&str]) -> impl FnOnce(FieldError) -> FieldError + 'a {
     |fault| FieldError { path: path.iter().map(ToString::to_string).chain(fault.path).collect(), ..fault }
 }

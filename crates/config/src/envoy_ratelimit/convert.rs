@@ -1,4 +1,5 @@
-//! Flattens an upstream descriptor tree into limits that match the same requests.
+//! Flattens the descriptor tree of envoyproxy/ratelimit ("upstream") into policies that match the same
+//! requests.
 //!
 //! Upstream follows *one* descriptor per level: the exact value, else the first matching wildcard, else the
 //! bare key. It never backtracks, whereas Quorate falls back to a less specific policy. Where that fallback
@@ -15,7 +16,8 @@ use quorate_quota::matching::ENTRIES_MAX;
 use quorate_quota::policy::{KeyMatch, ValueMatch};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// The hint for a setting that works when the files are followed.
+/// The hint for a setting that an import loses, but that works if the daemon reads envoyproxy/ratelimit's
+/// files directly.
 const FOLLOW: &str = "to keep it, do not import this domain: write `policies: { envoy_ratelimit: FOLDER }` in \
                       the region file (docs/reference/ratelimit.md)";
 /// The hint for a setting of upstream's statistics.
@@ -39,6 +41,7 @@ impl std::fmt::Display for Unsupported {
     }
 }
 
+/// The result of converting all domains: the policies to generate, and what was left out.
 #[derive(Default)]
 pub(super) struct Converted {
     /// In file and line order within each domain.
@@ -48,7 +51,7 @@ pub(super) struct Converted {
     pub(super) unreachable: Vec<SourceLocation>,
 }
 
-/// The source of one generated policy.
+/// One policy to generate, with its place in envoyproxy/ratelimit's files.
 pub(super) struct ConvertedLimit {
     pub(super) location: SourceLocation,
     pub(super) domain: String,
@@ -62,6 +65,7 @@ pub(super) struct ConvertedLimit {
     pub(super) notes: Vec<String>,
 }
 
+/// What a generated policy does with the requests that it matches.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RuleKind {
     /// `amount` requests per `unit`.
@@ -110,11 +114,11 @@ fn resolve_replaces(limits: &mut [ConvertedLimit], upstream: &[Option<&RateLimit
     }
 }
 
-/// A rule found in a subtree of descriptors.
+/// A future policy, found in a subtree of descriptors, with the keys and values that lead to it.
 #[derive(Clone)]
 struct PathRule<'d> {
     descriptor: &'d UpstreamDescriptor,
-    /// Relative to the level being converted.
+    /// The keys and values that lead to the rule, relative to the level being converted.
     path: Vec<KeyMatch>,
     kind: RuleKind,
     notes: Vec<String>,
@@ -127,7 +131,8 @@ struct Converter<'d> {
     names: BTreeSet<&'d str>,
     unsupported: Vec<Unsupported>,
     unreachable: Vec<SourceLocation>,
-    /// True if the search for masks stopped at [`POLICIES_MAX`].
+    /// True if generating masks (unlimited policies that hide a less specific limit) stopped at
+    /// [`POLICIES_MAX`].
     overflowed: bool,
 }
 
@@ -346,11 +351,11 @@ fn key_match(descriptor: &UpstreamDescriptor) -> Result<KeyMatch, (String, Strin
     Ok(KeyMatch { key: key.as_str().into(), value })
 }
 
-/// The paths that need a mask below a descriptor, to hide a less specific sibling's `path` without hiding its
-/// `own` paths.
+/// The paths below a descriptor that need a mask: an unlimited policy that hides a less specific sibling's
+/// limit at `path`. The masks must not hide the descriptor's `own` paths.
 ///
-/// An entry follows one descriptor at deeper levels too. The search therefore descends into every own branch
-/// that overlaps `path`. It masks `path` itself unless one branch covers all of its values.
+/// Upstream follows only one descriptor at deeper levels too. The search therefore descends into every branch
+/// of `own` that overlaps `path`. It masks `path` itself unless one branch covers all of its values.
 fn mask_paths(own: &[&[KeyMatch]], path: &[KeyMatch]) -> Vec<Vec<KeyMatch>> {
     let Some((first, rest)) = path.split_first() else {
         return if own.iter().any(|own| own.is_empty()) { Vec::new() } else { vec![Vec::new()] };

@@ -1,4 +1,5 @@
-//! The operator's defaults: the settings of a policy that a gateway cannot express.
+//! Reads an operator's defaults file. For policies that come from a gateway's configuration, it supplies the
+//! settings that the gateway cannot express, such as `mode`.
 
 use crate::decode::{self, Mapping};
 use crate::error::{ConfigError, Diagnostics};
@@ -39,7 +40,7 @@ pub struct Defaults(Vec<DefaultsEntry>);
 struct DefaultsEntry {
     domain: String,
     name: String,
-    /// A policy without name, domain, match and limit.
+    /// The entry's settings, held in a policy without name, domain, match and limit.
     settings: Policy,
     sets_charge: bool,
     quota_mode: bool,
@@ -65,7 +66,8 @@ impl Defaults {
         errors.into_result(entries.map(Self))
     }
 
-    /// Completes a gateway's policy. `all_quota_mode` is the variable `QUOTA_MODE`.
+    /// Applies the first matching entry of the defaults to a gateway's policy. `all_quota_mode` is the
+    /// environment variable `QUOTA_MODE`.
     #[must_use]
     pub fn apply(&self, policy: &Policy, all_quota_mode: bool) -> Policy {
         let mut policy = policy.clone();

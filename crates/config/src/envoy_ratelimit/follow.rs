@@ -1,4 +1,5 @@
-//! Turns a gateway's configuration into policies that keep all of upstream's behaviour.
+//! Turns a gateway's rate limit configuration into policies that keep all the behaviour of
+//! envoyproxy/ratelimit ("upstream").
 //!
 //! Unlike an import, the result is not a policy file: each policy carries a [`GatewayRule`].
 
@@ -14,10 +15,11 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Leaves room for a hash within the longest policy name.
+/// The most bytes of a generated policy name's readable part. It leaves room for a hash within the longest
+/// policy name.
 const NAME_BYTES_MAX: usize = 112;
 
-/// A valid configuration of a gateway.
+/// The policies made from a gateway's valid configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayPolicies {
     /// Sorted by name. Their mode is `split` until [`Defaults`](super::Defaults) are applied.

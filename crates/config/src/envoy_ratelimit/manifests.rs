@@ -1,10 +1,10 @@
-//! Finds upstream's files inside Kubernetes manifests.
+//! Finds envoyproxy/ratelimit's ("upstream's") configuration files inside Kubernetes manifests.
 
 use crate::error::{Diagnostics, Position};
 use crate::yaml::{self, Value, YamlNode};
 use std::path::Path;
 
-/// The upstream documents in a file: its own, and those in its `ConfigMap`s.
+/// The rate limit configurations in a file: its plain YAML documents, and the files in its `ConfigMap`s.
 pub(super) fn documents(file: &Path, text: &str) -> Result<Vec<YamlNode>, Diagnostics> {
     let (mut found, mut errors) = (Vec::new(), Diagnostics::new(file));
     for document in yaml::documents(file, text)? {
@@ -29,7 +29,7 @@ fn unpack(file: &Path, object: &YamlNode, found: &mut Vec<YamlNode>) -> Result<(
     let Some(Value::Map(files)) = data else { return Ok(()) };
     for (name, content) in files {
         let Some(text) = content.text().filter(|text| is_upstream_file(text)) else { continue };
-        // Padding makes the lines of a block scalar count as in the manifest.
+        // Pad with newlines, so that errors in the embedded file have the manifest's line numbers.
         let above = if let Position::At { line, .. } = name.position {
             usize::try_from(line).unwrap_or(0)
         } else {

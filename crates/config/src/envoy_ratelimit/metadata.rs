@@ -4,7 +4,8 @@ use crate::error::Position;
 use crate::yaml::{Value, YamlNode};
 use serde_json::Value as Json;
 
-/// Rewrites the scalars of every `metadata` below `node`. The file's `lines` show which were quoted.
+/// Rewrites the scalars of every `metadata` below `node` as JSON literals. The file's `lines` show which were
+/// quoted, and so are strings.
 pub(super) fn restore_types(node: &mut YamlNode, lines: &[&str]) {
     visit(node, lines, false);
 }

@@ -1,5 +1,6 @@
-//! Removes misplaced keys from envoyproxy/ratelimit's files. Upstream accepts each of its keys anywhere, and
-//! ignores those in the wrong place. A file that works there must also work when Quorate follows it.
+//! Removes misplaced keys from envoyproxy/ratelimit's files. That service accepts each of its keys anywhere,
+//! and ignores those in the wrong place. A file that works there must also work when Quorate reads it
+//! directly.
 
 use super::read::{DESCRIPTOR, FILE, RATE_LIMIT};
 use crate::error::Diagnostics;

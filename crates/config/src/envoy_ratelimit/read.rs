@@ -1,4 +1,5 @@
-//! Parses and validates upstream files into a descriptor tree.
+//! Parses and validates the configuration files of envoyproxy/ratelimit ("upstream") into a tree of
+//! descriptors.
 
 use super::location::SourceLocation;
 use crate::decode::{self, Mapping, ValueError};
@@ -10,7 +11,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Upstream ignores `name`, which Envoy Gateway writes.
+/// The top-level keys of a file. Upstream ignores `name`, which Envoy Gateway writes.
 pub(super) const FILE: &[&str] = &["domain", "descriptors", "name"];
 pub(super) const DESCRIPTOR: &[&str] = &[
     "key",
@@ -23,7 +24,7 @@ pub(super) const DESCRIPTOR: &[&str] = &[
     "value_to_metric",
     "share_threshold",
     "metadata",
-    // Upstream ignores it here, and files use it as a label.
+    // Upstream ignores `name` on a descriptor, and files use it as a label.
     "name",
 ];
 pub(super) const RATE_LIMIT: &[&str] = &["unit", "requests_per_unit", "unlimited", "name", "replaces"];
@@ -38,7 +39,7 @@ pub(super) struct UpstreamDomain {
 pub(super) struct UpstreamDescriptor {
     pub(super) location: SourceLocation,
     pub(super) key: String,
-    /// Never empty.
+    /// The value to match, or `None` for any value. Never empty.
     pub(super) value: Option<String>,
     pub(super) limit: Option<RateLimit>,
     pub(super) descriptors: Vec<Self>,
@@ -52,7 +53,7 @@ pub(super) struct UpstreamDescriptor {
     pub(super) unsupported_keys: Vec<(&'static str, SourceLocation)>,
 }
 
-/// A `rate_limit`.
+/// A descriptor's `rate_limit` in envoyproxy/ratelimit's configuration.
 pub(super) struct RateLimit {
     /// Requests per window of [`Unit::seconds`], aligned to the Unix epoch. `None` means unlimited.
     pub(super) amount: Option<(u32, Unit)>,

@@ -1,4 +1,5 @@
-//! Restates xDS resources as upstream's files, so that one reader validates both.
+//! Converts xDS rate limit resources to the YAML tree of envoyproxy/ratelimit's files, so that one reader
+//! validates both.
 
 use super::follow::{GatewayPolicies, from_trees};
 use crate::error::{Position, excerpt};

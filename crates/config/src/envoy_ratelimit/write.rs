@@ -1,4 +1,4 @@
-//! Prints converted limits as a policy file.
+//! Prints the limits imported from envoyproxy/ratelimit ("upstream") as a policy file.
 
 use super::convert::{Converted, ConvertedLimit, RuleKind};
 use crate::print::{Quoted, key_match};
@@ -182,7 +182,8 @@ fn limit_yaml(amount: u32, unit: Unit, limits: LimitStyle) -> (String, Option<&'
     (format!("{{ rate: {}/{suffix}, burst: {amount} }}", amount / units), note)
 }
 
-/// A limit of zero denies everything in either form. A rate that would round down to zero becomes a quota.
+/// Whether the limit is written as a token bucket instead of a quota. A limit of zero denies everything in
+/// either form. A rate that would round down to zero becomes a quota.
 fn is_bucket(amount: u32, unit: Unit, limits: LimitStyle) -> bool {
     match limits {
         _ if amount == 0 => true,

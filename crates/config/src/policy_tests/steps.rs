@@ -1,4 +1,5 @@
-//! Reads the steps of a test.
+//! Reads the steps of a policy test for `quorate test`. A step sends a request, waits, releases permits
+//! (concurrency slots), or changes a customer.
 
 use crate::customers::{self, FieldError};
 use crate::decode::{self, Mapping, ValueError, choice};
@@ -14,7 +15,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A step has one of the first [`ACTIONS`] keys. The others go with a request.
+/// The keys of a step. It must have exactly one of the first [`ACTIONS`] keys. The others are options of a
+/// request.
 pub const STEP_KEYS: &[&str] = &[
     "check",
     "report",
@@ -32,13 +34,14 @@ pub const STEP_KEYS: &[&str] = &[
     "policies",
     "remaining",
 ];
+/// How many of the first `STEP_KEYS` name an action.
 const ACTIONS: usize = 8;
 const REQUEST: &[&str] = &["method", "path", "host", "ip", "headers"];
 const CUSTOMER: &[&str] = &["name", "plan", "anchor", "suspended", "limits"];
 const TIMES_MAX: u64 = 10_000_000;
 const WAIT_MAX: Duration = Duration::from_secs(3_660 * 86_400);
 const EVERY_MAX: Duration = Duration::from_secs(366 * 86_400);
-/// An address that is set aside for documentation (RFC 5737).
+/// The default client address of a test request. It is set aside for documentation (RFC 5737).
 const CLIENT_DEFAULT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 #[derive(Clone, Debug)]
@@ -47,11 +50,12 @@ pub struct Step {
     pub action: Action,
 }
 
+/// What one step of a policy test does.
 #[derive(Clone, Debug)]
 pub enum Action {
     Ask(Box<Ask>),
     Wait(Duration),
-    /// Gives back the permits of this many acquisitions, the oldest first.
+    /// Releases the permits (concurrency slots) of this many earlier `acquire` requests, the oldest first.
     Release(u64),
     /// Registers a customer, or changes it with these fields as the admin API does.
     Customer {
@@ -85,6 +89,7 @@ pub enum Request {
     Forwarded(HeaderMap, IpAddr),
 }
 
+/// The result that a test expects of a request.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
     pub is_allowed: Option<bool>,
@@ -308,8 +313,8 @@ fn count(text: &str) -> Result<u64, ValueError> {
     }
 }
 
-/// The JSON that a node stands for. Scalars are text, so `tenant: 7` needs no quotes. Only below the `typed`
-/// keys are they numbers and booleans.
+/// Converts a YAML node to JSON. Scalars become strings, so `tenant: 7` needs no quotes. Only below the
+/// `typed` keys do they become numbers and booleans.
 fn json(node: &YamlNode, typed: &[&str], is_typed: bool) -> Json {
     match &node.value {
         Value::Null => Json::Null,

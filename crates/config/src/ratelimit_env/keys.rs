@@ -5,12 +5,14 @@ use crate::decode::format_duration;
 use crate::yaml::Value;
 use std::time::Duration;
 
-/// Where the image keeps the public certificate authorities.
+/// Where the container image keeps the public certificate authorities.
 const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
 const REDIS_SOCKET_DEFAULT: &str = "/var/run/nutcracker/ratelimit.sock";
 const REDIS_TIMEOUT_MAX: Duration = Duration::from_secs(5);
+/// The environment variables from which the Redis URL is built.
 const REDIS_URL: &[&str] =
     &["REDIS_URL", "REDIS_TYPE", "REDIS_SOCKET_TYPE", "REDIS_AUTH", "REDIS_SENTINEL_AUTH", "REDIS_TLS*"];
+/// The environment variables that say where the rate limit configuration comes from.
 const SOURCE: &[&str] = &["CONFIG_TYPE", "CONFIG_GRPC_XDS_*", "RUNTIME_*"];
 
 pub(super) fn fill(variables: &mut Variables, standalone: bool) {
@@ -66,7 +68,8 @@ fn redis(variables: &mut Variables, standalone: bool) {
     if variables.yields_to("store.embedded", &["REDIS_*"]) {
         return;
     }
-    // A standalone daemon leaves timing out to its caller, as upstream does.
+    // A standalone daemon waits for Redis as long as it may, and leaves timing out to its caller, as
+    // envoyproxy/ratelimit does.
     let timeout = variables.duration("REDIS_TIMEOUT").or(standalone.then_some(REDIS_TIMEOUT_MAX));
     if let Some(timeout) = timeout {
         variables.set(

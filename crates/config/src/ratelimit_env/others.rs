@@ -48,7 +48,7 @@ const UNUSED: &[(&[&str], &str)] = &[
     (&["GRPC_SERVER_TLS_CA_CERT"], "client certificates are required by GRPC_CLIENT_TLS_CACERT, as upstream"),
 ];
 
-/// Flags that are always on, and what that means.
+/// Flags whose behaviour is always on, each with the note to show if it is set to false.
 const ALWAYS_ON: &[(&str, &str)] = &[
     ("RUNTIME_IGNOREDOTFILES", "hidden files are never read"),
     ("MERGE_DOMAIN_CONFIG", "files of one domain are always merged"),

@@ -1,4 +1,5 @@
-//! Reads variables in Go's syntax, and writes their values into the tree of a region file.
+//! Reads envoyproxy/ratelimit's environment variables, which use Go's syntax for flags and durations. Writes
+//! their values into the YAML tree of a region file.
 
 use crate::decode::{self, ValueError};
 use crate::error::{Diagnostics, Position, excerpt};
@@ -8,14 +9,17 @@ use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-/// Go listens on IPv4 and IPv6 when it is given `0.0.0.0` or no host.
+/// The address that listens on all IPv4 and IPv6 interfaces, as Go does when it is given `0.0.0.0` or no
+/// host.
 pub(super) const ALL_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
+/// The environment variables, and the region file's YAML tree that they fill in.
 pub(super) struct Variables {
-    /// An empty variable counts as unset.
+    /// The variables by name. An empty variable counts as unset.
     pub(super) values: BTreeMap<String, String>,
     pub(super) root: YamlNode,
     pub(super) errors: Diagnostics,
+    /// Messages about variables that are set but have no effect.
     pub(super) notes: Vec<String>,
 }
 
@@ -96,7 +100,7 @@ impl Variables {
         }
     }
 
-    /// The value of a dotted key.
+    /// The value in the region file of a dotted key, such as `store.redis.url`.
     pub(super) fn key(&self, key: &str) -> Option<&Value> {
         key.split('.').try_fold(&self.root.value, |value, name| match value {
             Value::Map(entries) => entries.iter().find(|(key, _)| key.name == name).map(|(_, n)| &n.value),
@@ -108,7 +112,8 @@ impl Variables {
         matches!(self.key("role"), Some(Value::Text(role)) if role == "replica")
     }
 
-    /// Whether `key` is set already. It then wins over the variables `names`, and a note says so.
+    /// Whether the region file already sets `key`. It then wins over the environment variables `names`, and a
+    /// note says so.
     pub(super) fn yields_to(&mut self, key: &str, names: &[&str]) -> bool {
         let is_set = self.key(key).is_some();
         if is_set {
@@ -117,7 +122,8 @@ impl Variables {
         is_set
     }
 
-    /// Sets a key unless it is set. Errors in the value will name the first of `names`.
+    /// Sets `key` in the region file, unless it is set already. Errors in the value will name the first
+    /// variable of `names`.
     pub(super) fn set(&mut self, key: &str, names: &[&str], value: impl ToString) {
         if !self.yields_to(key, names) {
             let position = Position::Env(names.first().copied().unwrap_or("environment").into());

@@ -1,4 +1,5 @@
-//! Reads `caller_limits`, `receipts` and `limit_headers`.
+//! Reads the region file's `caller_limits` (caps on callers' resources), `receipts` (stored results of
+//! requests, for retries) and `limit_headers`.
 
 use crate::decode::{self, Mapping, ValueError, choice};
 use crate::error::Diagnostics;
@@ -18,10 +19,12 @@ const CALLER_LIMITS: &[&str] = &[
     "lease_memory_mib",
     "usage_rows",
 ];
-/// The largest `usage_rows`. More rows would leave too little of a snapshot for the ledgers.
+/// The largest `usage_rows`. More rows of billed usage would leave too little room in a Raft snapshot for the
+/// pool's state of each bucket.
 const USAGE_ROWS_MAX: u64 = 30_000_000;
 const RECEIPTS: &[&str] = &["ttl", "memory_mib"];
-/// The shortest lifetime of a receipt, which must outlast the retries of its request.
+/// The shortest lifetime of a receipt (the stored result of a request), which must outlast the request's
+/// retries.
 const RECEIPT_TTL_MIN: Duration = Duration::from_secs(60);
 const RECEIPT_TTL_MAX: Duration = Duration::from_secs(86_400);
 const LIMIT_HEADERS: &[&str] = &["http", "grpc", "x_ratelimit_of", "reset"];

@@ -1,4 +1,4 @@
-//! Reads `cluster`: its name, regions and witnesses.
+//! Reads the region file's `cluster`: its name, regions and witnesses (members that only vote).
 
 use crate::decode::{self, Mapping, ValueError};
 use crate::error::{Diagnostics, excerpt};
@@ -15,7 +15,7 @@ use std::time::Duration;
 const CLUSTER: &[&str] = &["name", "regions", "witnesses", "rtt_max"];
 const RTT_MAX_DEFAULT: Duration = Duration::from_millis(250);
 
-/// The cluster of a file without `cluster`: only this `region`, which listens at `peer`.
+/// The cluster to assume if the region file has no `cluster`: only this `region`, which listens at `peer`.
 pub(super) fn single_region(region: RegionName, peer: SocketAddr, role: Role) -> Cluster {
     let url = PeerUrl { tls: false, host: peer.ip().to_string().into(), port: peer.port() };
     Cluster {
@@ -27,7 +27,8 @@ pub(super) fn single_region(region: RegionName, peer: SocketAddr, role: Role) ->
     }
 }
 
-/// Refuses a file that lacks `cluster` by mistake. Its region would admit the whole of every limit.
+/// Refuses a region file that seems to lack `cluster` by mistake. Its region would run alone, and admit the
+/// whole of every limit.
 pub(super) fn check_absent(top: &Mapping<'_>, role: Option<Role>, errors: &mut Diagnostics) {
     if role == Some(Role::Standby) {
         top.require(

@@ -1,4 +1,5 @@
-//! Reads `policies` where it names a gateway to follow.
+//! Reads the region file's `policies` when it names a gateway's configuration (xDS servers or a folder)
+//! instead of a policy file.
 
 use crate::decode::{self, Mapping, ValueError};
 use crate::error::{Diagnostics, excerpt};

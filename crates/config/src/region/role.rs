@@ -1,4 +1,7 @@
 //! Reads the keys that tell a region's daemons apart: `role`, `name`, `workers` and `admin_url`.
+//!
+//! The *member* is the region's main daemon, which votes in Raft. A *replica* serves callers from the
+//! member's Redis. A *standby* takes the leases while the member is down.
 
 use crate::decode::{self, Mapping, ValueError, choice};
 use crate::error::{Diagnostics, excerpt};

@@ -1,4 +1,5 @@
-//! Checks the policies that a `replaces` names.
+//! Validates `replaces` across all policies of a file: each name must exist and be replaceable, and there
+//! must be no cycle.
 
 use crate::error::{Diagnostics, did_you_mean, excerpt};
 use crate::yaml::YamlNode;

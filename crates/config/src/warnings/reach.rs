@@ -7,7 +7,7 @@ use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, ValueMatch};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A policy is compared with at most this many wider ones.
+/// The most policies with a broader `match` that one policy is compared with.
 const COMPARED_MAX: usize = 200;
 
 /// Warns of the keys of `policies` that `forward_auth` never sends. `root` is the region file's tree.
@@ -34,8 +34,8 @@ pub fn warn_of_unsent_keys<'p>(
     }
 }
 
-/// Warns of each policy whose higher limit never takes effect, because a wider one counts its requests too.
-/// `root` is the tree of the file with these `policies`.
+/// Warns of each policy whose higher limit never takes effect, because a broader policy with a lower limit
+/// counts its requests too. `root` is the YAML tree of the file with these `policies`.
 pub fn warn_of_unreachable_limits(root: &YamlNode, policies: &[Policy], warnings: &mut Diagnostics) {
     let kind = |policy: &Policy| {
         let keys = BTreeSet::from_iter(policy.matches.iter().map(|m| m.key.clone()));
@@ -52,7 +52,8 @@ pub fn warn_of_unreachable_limits(root: &YamlNode, policies: &[Policy], warnings
     for (node, narrow) in super::items(root, "policies").iter().zip(policies) {
         let mut wider = wide.get(&kind(narrow)).into_iter().flatten().take(COMPARED_MAX);
         let Some(wide) = wider.find(|wide| hides(wide, narrow)).map(|wide| &wide.name) else { continue };
-        // Only for a plain descriptor does the most exact `match` win.
+        // The most specific `match` wins only for Envoy descriptors. With attributes, every matching policy
+        // applies.
         let problem = format!(
             "warning: the higher limit of `{}` never takes effect for attributes, such as forward-auth's, since `{wide}` \
              counts the same requests",
@@ -62,6 +63,8 @@ pub fn warn_of_unreachable_limits(root: &YamlNode, policies: &[Policy], warnings
     }
 }
 
+/// Whether `wide` counts all requests of `narrow` against a lower limit, so that the limit of `narrow` is
+/// never reached.
 fn hides(wide: &Policy, narrow: &Policy) -> bool {
     let (theirs, own) = (wide.scope(), narrow.scope());
     let is_covered = wide.matches.iter().all(|wide| {
@@ -77,7 +80,8 @@ fn hides(wide: &Policy, narrow: &Policy) -> bool {
         && is_higher(narrow, &wide.limit)
 }
 
-/// Whether each bucket of the `narrow` pattern lies in one of the `wide`.
+/// Whether all requests that share a bucket under the `narrow` pattern also share one under the `wide`
+/// pattern.
 fn covers(wide: &ValueMatch, narrow: &ValueMatch) -> bool {
     match (wide, narrow) {
         _ if wide == narrow => true,
