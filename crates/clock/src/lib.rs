@@ -1,4 +1,5 @@
-//! The machine's clocks: the only source of time for leases, bucket levels and Raft time.
+//! Reads the machine's monotonic and wall clocks. Leases, bucket levels and the timestamps in the Raft log
+//! take their time only from here.
 //!
 //! Deadlines of calls and waits use tokio's clock instead, which tests can pause.
 
@@ -29,8 +30,9 @@ pub fn now() -> Micros {
 
 /// Reads the wall clock, as time since the Unix epoch.
 ///
-/// It can step, so the protocol never trusts one machine's reading. Quota windows follow cluster time, which
-/// a majority of the regions agrees on. Each reports a [`SteadyClock`].
+/// The wall clock can jump, so the protocol never trusts one machine's reading. Quota windows follow *cluster
+/// time*, which a majority of the regions agrees on. Each region contributes the reading of its
+/// [`SteadyClock`].
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "tests skew this clock in libc, which rustix would bypass")]
 pub fn wall() -> Micros {
@@ -40,8 +42,9 @@ pub fn wall() -> Micros {
     Micros::from_duration(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// Identifies the current boot, if the system reports it, as only Linux does. Readings of [`now`] from
-/// different boots are not comparable. Without an id, every crash of the daemon counts as the machine's.
+/// Identifies the current boot of the machine. Only Linux reports such an id. Readings of [`now`] from
+/// different boots are not comparable. Without an id, every crash of the daemon is treated as a crash of the
+/// machine.
 #[must_use]
 pub fn boot_id() -> Option<u128> {
     static BOOT: LazyLock<Option<u128>> = LazyLock::new(|| {
@@ -56,7 +59,7 @@ fn read(id: rustix::time::ClockId) -> Micros {
     Micros::seconds(time.tv_sec) + Micros(time.tv_nsec.div_euclid(1_000))
 }
 
-/// Clocks that `quorate-chaos` and tests set.
+/// Per-thread overrides of the clocks, for the `quorate-chaos` simulation and for tests.
 mod simulated {
     use quorate_quota::amount::Micros;
     use std::cell::Cell;
@@ -64,12 +67,13 @@ mod simulated {
     /// The readings of a simulated machine's clocks.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct ClockReading {
-        /// See [`super::now`].
+        /// The value that [`super::now`] returns.
         pub monotonic: Micros,
         /// Time since the Unix epoch.
         pub wall: Micros,
     }
 
+    /// Where a thread's clock readings come from.
     #[derive(Clone, Copy)]
     enum Source {
         Machine,
@@ -87,8 +91,8 @@ mod simulated {
         SOURCE.replace(reading.map_or(Source::Machine, Source::Simulation)).reading()
     }
 
-    /// Makes the clocks on this thread show what `read` returns. Unlike [`simulate`], it changes nothing
-    /// else that the daemon's code does.
+    /// For tests: makes the clocks on this thread show what `read` returns. Unlike with [`simulate`],
+    /// [`is_simulated`] stays false, so the daemon's code otherwise behaves as in production.
     pub fn follow(read: fn() -> ClockReading) {
         SOURCE.set(Source::Test(read));
     }

@@ -1,6 +1,9 @@
-//! A wall clock that keeps running on the monotonic clock while the system's wall clock may be wrong.
+//! A wall clock that ignores brief jumps (*steps*) of the system's wall clock, by running on the monotonic
+//! clock meanwhile. Its reading is the *steady time*.
 //!
-//! The two run together, also through a suspend, so their difference changes only when the wall clock steps.
+//! The system's wall and monotonic clocks advance together, also through a suspend, so their difference
+//! changes only when the wall clock steps. *Cluster time* is the wall-clock time that a majority of the
+//! regions agrees on. The *hold* is the setting `clock_hold`.
 //!
 //! | the wall clock | this clock |
 //! | --- | --- |
@@ -18,7 +21,8 @@ use std::time::Duration;
 
 /// The wall clock has stepped if it moves by more than this against the monotonic clock.
 const STEP_MIN: Micros = Micros::seconds(1);
-/// Until this long after the boot, a step ahead is taken for the first synchronization.
+/// Until this long after the boot, a forward step counts as the machine's first time synchronization, and is
+/// followed at once.
 const JUST_BOOTED: Micros = Micros::seconds(120);
 
 /// A wall clock that follows a step of the system's wall clock only once the step has lasted for `hold`. The
@@ -26,39 +30,43 @@ const JUST_BOOTED: Micros = Micros::seconds(120);
 #[derive(Debug, Default)]
 pub struct SteadyClock {
     hold: Micros,
-    /// A copy of the state's offset, readable without the lock.
+    /// A copy of the `offset` in `state`, readable without the lock.
     offset: AtomicI64,
     state: Mutex<SteadyState>,
 }
 
-/// The state of a `SteadyClock`, valid for one boot. Offsets are from the monotonic clock.
+/// The state of a `SteadyClock`, which is valid until the machine reboots. An *offset* is a clock's reading
+/// minus that of the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteadyState {
     /// How far the steady time is ahead of the monotonic clock.
     offset: Micros,
     /// The monotonic time of the last check for a step.
     at: Micros,
+    /// The step of the wall clock that is being ignored, if any.
     held: Option<ClockStep>,
-    /// The offset was copied from cluster time, because the wall clock was too far behind.
+    /// Whether `offset` was copied from cluster time, because the wall clock was too far behind.
     is_borrowed: bool,
-    /// How often cluster time had been set back.
+    /// How often an operator had set cluster time back when this state was last reset.
     set_backs: u64,
 }
 
-/// A step that is not followed yet: the wall clock's new offset, and the monotonic time since which it has
-/// had it.
+/// A step of the wall clock that the steady clock does not follow yet. It has the wall clock's new offset,
+/// and the monotonic time at which the step was first seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ClockStep {
     offset: Micros,
     since: Micros,
 }
 
+/// Whether two times differ by too little to count as a step.
 fn is_near(a: Micros, b: Micros) -> bool {
     (a - b).0.saturating_abs() <= STEP_MIN.0
 }
 
 impl SteadyState {
-    /// Whether a daemon that resumed from `other` would behave as with this state.
+    /// Whether `other` is equivalent to this state, so that a restarted daemon would behave the same with
+    /// either.
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
         let rest = |of: &Self| (of.held.map(|step| step.since), of.is_borrowed, of.set_backs);
@@ -70,8 +78,8 @@ impl SteadyState {
         self.set_backs
     }
 
-    /// Updates the offset at monotonic time `now`. `shown` and `cluster` are the offsets of the wall clock
-    /// and of cluster time.
+    /// Decides whether to follow the wall clock, and updates the offset. `now` is the monotonic time. `shown`
+    /// and `cluster` are how far the wall clock and cluster time are ahead of it.
     fn follow(&mut self, hold: Micros, now: Micros, shown: Micros, cluster: Option<Micros>) {
         let slowed_by = (now - self.at).or_zero().min(STEP_MIN).mul_div(DRIFT_PPM, 1_000_000);
         let (step, seconds) = (shown - self.offset, (shown - self.offset).0 / MICROS_PER_SECOND);
@@ -108,7 +116,8 @@ impl SteadyState {
 }
 
 impl SteadyClock {
-    /// Creates a clock, given that the wall clock shows `shown` now.
+    /// Creates a clock that ignores steps until they have lasted for `hold`. `shown` is the wall clock's
+    /// current reading.
     #[must_use]
     pub fn new(hold: Duration, shown: Micros) -> Self {
         let (clock, at) = (Self { hold: Micros::from_duration(hold), ..Self::default() }, super::now());
@@ -116,7 +125,7 @@ impl SteadyClock {
         clock
     }
 
-    /// Whether this clock delays steps of the wall clock at all.
+    /// Whether this clock ever ignores a step of the wall clock. False if the hold is zero.
     #[must_use]
     pub fn holds_steps(&self) -> bool {
         self.hold.is_positive()
@@ -135,7 +144,8 @@ impl SteadyClock {
         self.at(super::now(), super::wall())
     }
 
-    /// Like `read`, but returns the system's wall clock if the steady time would only repeat cluster time.
+    /// Like `read`, but independent of other regions: while the steady time is only a copy of cluster time,
+    /// returns the system's wall clock instead.
     #[must_use]
     pub fn read_own(&self) -> Micros {
         if self.state().is_borrowed { super::wall() } else { self.read() }
@@ -151,7 +161,8 @@ impl SteadyClock {
         self.at(now, shown)
     }
 
-    /// Resets this clock to the system's wall clock if the number of set-backs of cluster time has changed.
+    /// Resets this clock to the system's wall clock if an operator has set cluster time back since the last
+    /// call. `set_backs` counts how often that has happened.
     pub fn note_set_backs(&self, set_backs: u64) {
         if self.state().set_backs != set_backs {
             let at = super::now();

@@ -1,4 +1,5 @@
-//! Polls a folder of envoyproxy/ratelimit's files. Polling also sees swapped links and mounted ConfigMaps.
+//! Polls a folder of configuration files in envoyproxy/ratelimit's format, and converts them to policies.
+//! Polling also notices swapped symlinks and updates of mounted ConfigMaps.
 
 use super::source::SourcePublisher;
 use quorate_config as config;
@@ -7,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The most files and subfolders. It also ends a loop of links.
+/// The most files and subfolders that are read. This bound also ends a loop of symlinks.
 const ENTRIES_MAX: usize = 10_000;
+/// The most bytes of all files together.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Reads and converts a folder once.
+/// Reads the folder's files once, and converts them to policies.
 ///
 /// # Errors
 /// A file is unreadable or invalid.
@@ -19,6 +21,7 @@ pub fn load(folder: &Path) -> Result<GatewayPolicies, String> {
     from_files(&read(folder)?)
 }
 
+/// Polls the folder forever, and publishes its policies or its error to `source` after each change.
 pub(super) async fn follow(folder: PathBuf, source: SourcePublisher) {
     let (mut previous, mut is_handled) = (None, false);
     loop {
@@ -39,14 +42,16 @@ pub(super) async fn follow(folder: PathBuf, source: SourcePublisher) {
     }
 }
 
-/// Runs file access or a conversion off the runtime, which also serves Raft.
+/// Runs blocking `work`, such as file access or a conversion, on another thread, because the async runtime
+/// also serves Raft.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
-/// All files below `root` by name, except hidden ones: a ConfigMap has a hidden copy of each file.
+/// The paths and contents of all files below `root`, sorted by path. Hidden files are skipped, because a
+/// ConfigMap has a hidden copy of each file.
 fn read(root: &Path) -> Result<Vec<(PathBuf, String)>, String> {
     let (mut files, mut folders) = (Vec::new(), vec![root.to_owned()]);
     let (mut entries, mut bytes) = (0, 0);

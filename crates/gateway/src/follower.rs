@@ -1,5 +1,5 @@
-//! Follows a daemon's sources of gateway configuration, and completes their policies with the operator's
-//! defaults.
+//! Watches all *sources* of a gateway's rate limit configuration: folders and xDS servers. The operator's
+//! *defaults* file adds to their policies the settings that the gateway's format lacks, such as the mode.
 
 use super::source::{SizeCheck, SourcePublisher, SourceState};
 use super::{folder, xds};
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The configuration of all sources, with defaults applied.
+/// The current policies of all configuration sources, with the operator's defaults applied.
 #[derive(Clone, Debug, Default)]
 pub struct Followed {
     pub sources: Vec<SourceState>,
@@ -24,18 +24,22 @@ pub struct Followed {
 pub struct GatewayFollower {
     sources: Vec<watch::Receiver<SourceState>>,
     defaults_file: Option<(PathBuf, WatchedFiles)>,
-    /// The last valid defaults. Without any, no policies are passed on: their modes would be wrong.
+    /// The last valid content of the defaults file. Until there is one, no policies are passed on, since
+    /// their modes would be wrong.
     defaults: Option<Defaults>,
     defaults_problem: Option<String>,
     /// The regions that the defaults were checked against.
     regions: Option<Vec<RegionName>>,
+    /// Whether every limit gets envoyproxy/ratelimit's `quota_mode`, as set by the variable `QUOTA_MODE`.
     all_quota_mode: bool,
+    /// True until the first call of `poll`.
     is_first: bool,
     _tasks: JoinSet<()>,
 }
 
 impl GatewayFollower {
-    /// Starts a task for each source on the current runtime. xDS versions must pass the `size_check`.
+    /// Starts a task for each source on the current runtime. A configuration from an xDS server is refused
+    /// unless it passes `size_check`.
     #[must_use]
     pub fn start(gateway: &Gateway, all_quota_mode: bool, size_check: Option<SizeCheck>) -> Self {
         let mut tasks = JoinSet::new();
@@ -61,7 +65,8 @@ impl GatewayFollower {
         }
     }
 
-    /// The configuration, if it has changed since the previous call. Weights may name only `regions`.
+    /// The sources' policies, if they or the defaults have changed since the previous call. `regions` are the
+    /// cluster's regions, which are the only ones that weights in the defaults file may name.
     pub fn poll(&mut self, regions: Option<Vec<RegionName>>) -> Option<Followed> {
         let reload = std::mem::take(&mut self.is_first)
             | self.defaults_file.as_mut().is_some_and(|(_, watched)| watched.changed())

@@ -1,7 +1,10 @@
-//! Follows a gateway's rate limit configuration, from a folder or over xDS.
+//! Turns a gateway's rate limit configuration into policies, and keeps them current.
 //!
-//! `folder` and `xds` each keep a `source` up to date. `follower` runs them and applies the operator's
-//! defaults. [`merge`] decides what a region proposes to its cluster.
+//! A *gateway* is an Envoy-based proxy, such as Envoy Gateway, whose limits are written in
+//! envoyproxy/ratelimit's format. A *source* of that configuration is a folder or an xDS server.
+//!
+//! The modules `folder` and `xds` each read one kind of source. `follower` runs them and applies the
+//! operator's defaults. [`merge`] decides which policy changes a region proposes to its cluster.
 
 mod folder;
 mod follower;

@@ -1,8 +1,10 @@
-//! Merges the configurations of all regions' gateways into one set of policies.
+//! Merges the rate limit configurations of all regions' gateways (their Envoy-based proxies) into the
+//! cluster's one set of policies.
 //!
-//! The pool records a digest of every policy that each region's gateway has. A region writes a policy if its
-//! own gateway changed it, or if no gateway has the version in force. It removes a policy that no gateway
-//! has. After either step some gateway has each policy in force, so regions that differ stay quiet.
+//! The replicated state records a digest (hash) of every policy that each region's gateway has. A region
+//! writes a policy if its own gateway has changed it, or if no gateway has the version in force. It removes a
+//! policy that no gateway has. After either step, every policy in force matches some gateway's version. So
+//! regions whose gateways differ do not keep overwriting each other.
 
 use super::source::SourceState;
 use quorate_pool::GatewayConfig;
@@ -14,32 +16,34 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
     pub policies: Vec<Arc<Policy>>,
-    /// The configurations of all regions.
+    /// The gateway configurations of all regions, with a digest of each policy.
     pub configs: Vec<GatewayConfig>,
 }
 
-/// What a region should propose.
+/// The update that a region should submit to the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The region's configurations.
+    /// The region's current gateway configurations, which replace its recorded ones.
     pub configs: Vec<GatewayConfig>,
-    /// All policies, if they change.
+    /// The cluster's complete new set of policies. `None` if no policy changes.
     pub policies: Option<Vec<Policy>>,
 }
 
-/// Identifies a policy's contents in every region, without the change of time zone that the pool may add.
+/// A hash of a policy's contents that is the same in every region. It ignores the state that the cluster adds
+/// to a policy, such as a pending change of time zone.
 #[must_use]
 pub fn digest(policy: &Policy) -> u64 {
     let hash = blake3::hash(&postcard::to_stdvec(&policy.as_written()).unwrap_or_default());
     hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// The next step for `region`, or `None` if the cluster is up to date with its `sources`.
+/// The update that `region` should propose, or `None` if the cluster already reflects the region's
+/// configuration `sources`.
 #[must_use]
 pub fn propose(recorded: &Recorded, region: &RegionName, sources: &[SourceState]) -> Option<Proposal> {
     let (before, others): (Vec<_>, Vec<_>) = recorded.configs.iter().partition(|c| c.region == *region);
     let configs = region_configs(&before, region, sources);
-    // A region that stops following leaves the policies to the operator.
+    // A region without a configuration from any source changes no policies, and leaves them to the operator.
     let is_following = sources.iter().any(|source| source.policies.is_some());
     let all: Vec<&GatewayConfig> = others.into_iter().chain(&configs).collect();
     let policies = is_following.then(|| merge(&recorded.policies, &before, &all, sources)).flatten();
@@ -47,6 +51,7 @@ pub fn propose(recorded: &Recorded, region: &RegionName, sources: &[SourceState]
     (policies.is_some() || !is_recorded).then_some(Proposal { configs, policies })
 }
 
+/// The gateway configurations to record for `region`, given its `sources` and the ones recorded `before`.
 fn region_configs(
     before: &[&GatewayConfig],
     region: &RegionName,
@@ -59,8 +64,8 @@ fn region_configs(
     });
     let mut configs: Vec<GatewayConfig> = delivered.collect();
     if configs.len() < sources.len() {
-        // Keep the recorded configurations while some source has not delivered yet. That includes those of
-        // former sources, which the new one may replace.
+        // Some source has not delivered a configuration yet, so keep the recorded ones. Keep even those of
+        // removed sources, since the pending source may be their replacement.
         for &old in before {
             if configs.iter().all(|new| new.source != old.source) {
                 configs.push(old.clone());
@@ -70,7 +75,8 @@ fn region_configs(
     configs
 }
 
-/// The new policies, or `None` if nothing changes.
+/// The cluster's new set of policies, or `None` if nothing changes. `before` has this region's recorded
+/// configurations, and `all` has every region's current ones.
 fn merge(
     in_force: &[Arc<Policy>],
     before: &[&GatewayConfig],
@@ -92,26 +98,30 @@ fn merge(
             let is_held_by_a_gateway = in_force.is_some_and(|in_force| {
                 all.iter().any(|config| config.digests.get(&policy.name) == Some(&in_force))
             });
-            // Another region may have had this change first.
+            // Write nothing if this version is already in force, since another region may have made the same
+            // change.
             if (has_changed || !is_held_by_a_gateway) && in_force != Some(digest(policy)) {
                 next.insert(&policy.name, policy);
             }
         }
     }
-    // A gateway's policy takes over an imported one of the same name, with its counts.
+    // Keep the operator's own policies. A gateway's policy replaces one of the same name, and inherits its
+    // counts.
     let own = in_force.iter().filter(|p| p.gateway.is_none() && !next.contains_key(&*p.name));
     (next != current).then(|| own.map(|policy| &**policy).chain(next.values().copied()).cloned().collect())
 }
 
-/// How each configuration differs from the policies in force: names that it has in another version, and names
-/// that it lacks although the same source has them in another region.
+/// For each gateway configuration, two lists of policy names. The first has the policies whose version in it
+/// is not the one in force. The second has those that it lacks, although the same source has them in another
+/// region.
 pub fn differences(recorded: &Recorded) -> impl Iterator<Item = (&GatewayConfig, [Vec<&str>; 2])> {
     let followed = recorded.policies.iter().filter(|policy| policy.gateway.is_some());
     let in_force: BTreeMap<&str, u64> = followed.map(|policy| (&*policy.name, digest(policy))).collect();
     recorded.configs.iter().map(move |config| {
         let differs = config.digests.iter().filter(|(name, digest)| in_force.get(&***name) != Some(digest));
         let local = || recorded.configs.iter().filter(|other| other.region == config.region);
-        // Sources that this region does not follow under any name count as the same source.
+        // Regions may name their sources differently. So another region's source is also compared if this
+        // region has no source of that name.
         let peers = || {
             let is_peer =
                 |c: &&GatewayConfig| c.source == config.source || local().all(|l| l.source != c.source);

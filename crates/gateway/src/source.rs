@@ -1,13 +1,15 @@
-//! The state of one source of configuration, and its log messages.
+//! Holds and publishes the state of one source of gateway configuration (a folder or an xDS server), and logs
+//! its changes.
 
 use quorate_config::envoy_ratelimit::GatewayPolicies;
 use quorate_quota::policy::Policy;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What a folder or a management server last provided.
+/// The configuration that a folder or an xDS server last provided, and its current error, if any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceState {
+    /// The name that identifies the source across regions.
     pub name: Arc<str>,
     /// The folder or URL.
     pub origin: Arc<str>,
@@ -19,7 +21,8 @@ pub struct SourceState {
     pub problem: Option<String>,
 }
 
-/// Checks that a source's policies fit in the cluster, or says why not. It may block.
+/// A function which checks that a source's policies are small enough for the cluster to commit, or says why
+/// not. It may block.
 pub type SizeCheck = Arc<dyn Fn(SourceState) -> Result<(), String> + Send + Sync>;
 
 /// Publishes the changes of one source.
@@ -30,7 +33,8 @@ pub(super) struct SourcePublisher {
 }
 
 impl SourcePublisher {
-    /// Refuses a configuration that cannot be committed, so that its gateway learns of it.
+    /// Fails if a configuration is too large to be committed. Checking before it is accepted lets the gateway
+    /// learn of the refusal.
     pub(super) fn check_size(&self, config: GatewayPolicies) -> Result<GatewayPolicies, String> {
         if let Some(check) = &self.size_check {
             let current = self.state.borrow().clone();
@@ -39,6 +43,7 @@ impl SourcePublisher {
         Ok(config)
     }
 
+    /// Publishes a valid configuration, and clears the source's error.
     pub(super) fn accept(&self, version: &str, GatewayPolicies { policies, warnings }: GatewayPolicies) {
         self.state.send_modify(|state| {
             let origin = &*state.origin;
@@ -55,7 +60,7 @@ impl SourcePublisher {
         });
     }
 
-    /// Records a problem. Returns false if it is the one already known.
+    /// Records and logs why the source cannot be used. Returns false if that problem was already recorded.
     pub(super) fn fail(&self, problem: String) -> bool {
         self.state.send_if_modified(|state| {
             let is_new = state.problem.as_ref() != Some(&problem);

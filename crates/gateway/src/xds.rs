@@ -1,4 +1,5 @@
-//! An xDS client for `RateLimitConfig`: state of the world, over the aggregated discovery service.
+//! An xDS client that subscribes to a gateway's `RateLimitConfig` resources. It uses the state-of-the-world
+//! variant of the aggregated discovery service (ADS).
 
 use super::folder::blocking;
 use super::source::SourcePublisher;
@@ -26,16 +27,18 @@ use tonic::metadata::AsciiMetadataKey;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The pause between refusing a version and opening the next stream, on which the server sends the same
-/// version again until it is corrected.
+/// The pause between rejecting a configuration (a NACK) and opening the next stream. Without it the client
+/// would spin, since the server sends the same version again until it is corrected.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 /// The TCP keepalive time, which detects a vanished server. HTTP/2 pings will not do: gRPC servers in Go hang
 /// up on clients that send frequent ones.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// The longest reason for a refusal.
+/// The most characters of the error message that is sent to the server with a NACK.
 const REFUSAL_CHARS_MAX: usize = 4_000;
 
+/// Subscribes to the xDS server forever, reconnecting with backoff, and publishes its configurations to
+/// `source`.
 pub(super) async fn follow(xds: Xds, source: SourcePublisher) {
     let mut backoff = BACKOFF_MIN;
     loop {
@@ -47,10 +50,12 @@ pub(super) async fn follow(xds: Xds, source: SourcePublisher) {
     }
 }
 
-/// Acknowledges the responses of one stream, until it fails or one is refused.
+/// Opens one xDS stream, and publishes and acknowledges each configuration. Returns when the stream fails, or
+/// after rejecting a configuration.
 ///
-/// After a refusal, a server may believe that the client holds parts of that version, and send only the rest
-/// of the next. It also sends nothing if it returns to the last good one. A new stream gets the whole state.
+/// A rejection ends the stream, because only a new stream is sure to get the whole state. On the old one, the
+/// server may assume that the client has kept parts of the rejected version, and send only the rest of the
+/// next. It also sends nothing if it reverts to the last accepted version.
 async fn stream(xds: &Xds, source: &SourcePublisher) -> anyhow::Result<()> {
     let mut connection = timeout(CONNECT_TIMEOUT, connect(xds)).await.context("cannot connect")??;
     let service = tower::service_fn(move |request| connection.send_request(request));

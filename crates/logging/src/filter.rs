@@ -1,4 +1,5 @@
-//! Checks log filters for words that would silence the log.
+//! Validates and normalizes log filters such as `info,quorate::raft=debug`, so that a misspelt level does not
+//! silence the log.
 //!
 //! The filter syntax reads any word that is not a level as a module's name, and then logs only that module.
 
@@ -33,13 +34,14 @@ pub fn normalize(filter: &str) -> Result<String, String> {
     Ok(filter)
 }
 
-/// Whether a region file may have this filter although it is not [valid](normalize): 0.1.0 took an unknown
-/// word for a module.
+/// Whether this filter is not [valid](normalize), but was accepted by release 0.1.0, which took an unknown
+/// word for a module's name. A configuration file may still have such a filter, which is then ignored.
 #[must_use]
 pub fn is_ignored(filter: &str) -> bool {
     normalize(filter).is_err() && EnvFilter::builder().parse(filter).is_ok()
 }
 
+/// Normalizes one comma-separated part of a filter. Fails for a word that is neither a level nor a module.
 fn directive(text: &str) -> Result<String, String> {
     if let Some((target, name)) = text.rsplit_once('=') {
         return Ok(format!("{target}={}", level(name)));
@@ -51,6 +53,7 @@ fn directive(text: &str) -> Result<String, String> {
     Err(format!("{} is none of `off`, `error`, `warn`, `info`, `debug` and `trace`", excerpt(text)))
 }
 
+/// Translates another logging system's level name, such as `warning`. Other names stay as they are.
 fn level(name: &str) -> &str {
     match name.to_ascii_lowercase().as_str() {
         "warning" => "warn",

@@ -1,4 +1,5 @@
-//! Writes log lines under the targets that operators filter by, and checks their filters.
+//! Logging macros that give each line a stable target (the module name that operators filter by), and checks
+//! of log filters.
 //!
 //! A line of the module `quorate_raft::batcher` has the target `quorate::raft::batcher`, so that filters and
 //! queries do not depend on how the source is divided into crates. All of the daemon's code therefore logs

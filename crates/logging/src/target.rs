@@ -3,7 +3,7 @@
 /// The prefix of every crate's name, and the whole name of the top crate.
 const PRODUCT: &str = "quorate";
 
-/// The target of the calling module.
+/// The log target of the calling module, as a constant string.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! target {
@@ -15,16 +15,18 @@ macro_rules! target {
     };
 }
 
+/// Whether the module is in a library crate such as `quorate_raft`, and not in the top crate `quorate`.
 const fn is_in_lower_crate(module: &str) -> bool {
     module.len() > PRODUCT.len() && module.as_bytes()[PRODUCT.len()] == b'_'
 }
 
+/// The length of the module's log target, in bytes.
 #[must_use]
 pub const fn length(module: &str) -> usize {
     module.len() + is_in_lower_crate(module) as usize
 }
 
-/// The module's path, with `::` in place of the `_` after the product's name.
+/// The module's log target as bytes: its path, with `quorate_` replaced by `quorate::`.
 #[must_use]
 pub const fn bytes<const LENGTH: usize>(module: &str) -> [u8; LENGTH] {
     let mut target = [b':'; LENGTH];

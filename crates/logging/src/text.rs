@@ -1,6 +1,6 @@
 //! Sanitizes and shortens text before it appears in logs and terminals.
 
-/// Sanitizes callers' text for a terminal, by replacing what [`misleads`].
+/// Makes a caller's text safe for a terminal: replaces each character that [`misleads`] with U+FFFD.
 #[must_use]
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if misleads(c) { '\u{fffd}' } else { c }).collect()

@@ -1,7 +1,8 @@
-//! Looks host names up, for callers whose timeouts may be shorter than a look-up.
+//! Resolves host names, for callers whose connect timeouts may be shorter than a DNS look-up.
 //!
-//! A resolver that loses a packet answers after 5 s. A look-up therefore outlives the attempt to connect that
-//! began it, and a later attempt finds its answer. With a prompt resolver, every attempt gets a new answer.
+//! A resolver that loses a packet answers only after 5 s. So a look-up keeps running after the connection
+//! attempt that began it has timed out, and a later attempt uses its cached answer. With a prompt resolver,
+//! every attempt gets a fresh answer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,11 +12,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// How long a cached answer may replace a slow look-up. An older address may belong to somebody else.
+/// How long a cached answer may be used while a new look-up is slow. An older address may have been
+/// reassigned to somebody else.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 /// How long a caller waits for a new look-up before it uses the cached answer.
 const REFRESH_WAIT: Duration = Duration::from_millis(50);
-/// How long a caller waits if there is no recent answer.
+/// How long a caller waits for a look-up if no recent answer is cached.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The names that are being looked up, or were within [`KEPT_FOR`].

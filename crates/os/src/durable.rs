@@ -1,12 +1,13 @@
-//! Replaces the small files of the data folder, so that a crash or a full disk leaves their former content.
+//! Replaces small files in the daemon's data directory atomically, so that a crash or a full disk leaves
+//! their former content intact.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Replaces a file with one that only its owner may read. Until [`sync_folder_of`], a power failure may bring
-/// the former one back.
+/// Atomically replaces a file with one that only its owner may read. Until [`sync_folder_of`] is called, a
+/// power failure may bring the old file back.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let write = || {

@@ -1,5 +1,5 @@
-//! The daemon's use of the operating system, other than clocks: certificates from files, name look-ups that
-//! outlive a timeout, and small files that are replaced whole.
+//! The daemon's use of the operating system, other than clocks: TLS configurations from certificate files,
+//! cached DNS look-ups, and atomic replacement of small files.
 
 pub mod dns;
 pub mod durable;

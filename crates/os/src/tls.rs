@@ -1,7 +1,7 @@
 //! Builds TLS configurations from PEM files, and detects when files change.
 //!
-//! All listeners, peer calls and Redis connections use these configurations: rustls with *ring*, and TLS 1.2
-//! or 1.3. No TLS session outlives the process.
+//! All listeners, calls between regions and Redis connections use these configurations: rustls with *ring*,
+//! and TLS 1.2 or 1.3. No TLS session outlives the process.
 
 mod listed;
 
@@ -15,24 +15,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// The PEM files of a listener or a peer client.
+/// The PEM files of a listener, or of the client that calls other regions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The certificate chain.
     pub cert: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
-    /// The authorities that must have issued the other side's certificate. With `None`, a listener requires
-    /// no client certificate.
+    /// The certificate authorities, one of which must have issued the other side's certificate. With `None`,
+    /// a listener requires no client certificate.
     pub ca: Option<PathBuf>,
 }
 
 /// The PEM files for connecting to an external server, such as Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientFiles {
-    /// The authorities that must have issued the server's certificate.
+    /// The certificate authorities, one of which must have issued the server's certificate.
     pub ca: PathBuf,
-    /// Whether the system's authorities are trusted too.
+    /// Whether the operating system's certificate authorities are trusted too.
     pub trusts_system: bool,
     /// The client's certificate chain and private key, for mutual TLS.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -126,10 +126,11 @@ pub fn external_client(files: &ClientFiles) -> Result<Arc<ClientConfig>, TlsErro
     Ok(Arc::new(config))
 }
 
-/// Builds the client configuration of a command. `trusted` holds authorities, or the listener's own
-/// certificate, which is accepted under any name: inside a pod, commands dial an address that the certificate
-/// does not name. Without that file it trusts the system's authorities. A system may have none, and plain
-/// HTTP still works.
+/// Builds the TLS configuration with which a CLI command calls the admin listener.
+///
+/// The file `trusted` holds certificate authorities, or the listener's own certificate. That certificate is
+/// accepted under any host name, because inside a pod, commands dial an address that it does not name.
+/// Without the file, the system's authorities are trusted. If the system has none, plain HTTP still works.
 ///
 /// # Errors
 /// The file is unusable.

@@ -1,5 +1,8 @@
-//! The admin listener: health, readiness, metrics, state, events, policies, regions, buckets, customers,
-//! usage, audit, log filter, and the console.
+//! The admin listener: the HTTP port for operators and probes. It serves health, readiness, metrics, state,
+//! events, policies, regions, buckets, customers, usage, the audit, the log filter and the web console.
+//!
+//! A region's *member* is its main daemon, which is a Raft node. A *replica* is a further daemon of the
+//! region, which only answers callers.
 
 mod access;
 mod audit;
@@ -70,15 +73,17 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-/// The longest rejection text from axum that is kept.
+/// The most bytes of axum's own error text that are copied into an error response.
 const REJECTION_MAX_BYTES: usize = 4 * 1024;
+/// How long an admin request may take before it is answered with 504.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout of usage queries. A sum or a selection scans all rows, of which there may be tens of millions.
+/// The timeout of requests to `/v1/usage`. It is long because a query may scan tens of millions of usage
+/// rows.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long requests in flight may still take when the server stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A member's own routes, for [`router`].
+/// The routes that only a member (a region's Raft node) serves, to pass to [`router`].
 pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
     let state = AdminState { source, access, snapshot_slot: Arc::new(Semaphore::new(1)) };
     Router::new()
@@ -107,8 +112,8 @@ pub fn member_routes(source: Arc<dyn AdminSource>, access: Access) -> Router {
         .with_state(state)
 }
 
-/// A replica's own routes, for [`router`]. Only its member knows about the cluster, so a request about that
-/// is answered with the text of `referral`.
+/// The routes of a replica, to pass to [`router`]. A replica knows nothing about the cluster, so it answers
+/// the member's paths with 421 and the text that `referral` returns.
 pub fn replica_routes(referral: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
     let misdirected =
         any(move || std::future::ready(Problem::new(StatusCode::MISDIRECTED_REQUEST, referral())));
@@ -118,7 +123,8 @@ pub fn replica_routes(referral: impl Fn() -> String + Clone + Send + Sync + 'sta
         .route("/", misdirected)
 }
 
-/// The routes of a daemon that waits to be added to the cluster. `/readyz` reports `waits_for`.
+/// The routes of a daemon that waits to be added to the cluster. `/readyz` and `/v1/state` answer 503, with
+/// the reason in `waits_for`.
 pub fn waiting_router(waits_for: watch::Receiver<Option<String>>) -> Router {
     let reason = move || waits_for.borrow().clone().unwrap_or_else(|| "the daemon is starting".into());
     let state = {
@@ -149,7 +155,7 @@ pub async fn serve(
     routes: Router,
     stopping: watch::Receiver<bool>,
 ) -> std::io::Result<()> {
-    // The extra permit admits the connection that displaces another.
+    // One permit above the maximum lets a new connection in, which then closes an old one.
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX + 1));
     let mut connections = OpenConnections::default();
     let mut acceptor = Acceptor::new(listener, Protocol::Admin, permits, stopping.clone())?;
@@ -175,6 +181,7 @@ pub async fn serve(
     Ok(())
 }
 
+/// Serves one connection to the admin listener until it closes.
 async fn connection(
     accepted: Accepted,
     tls: Option<Arc<CallerTls>>,
@@ -191,8 +198,8 @@ async fn daemon_state(State(admin): State<AdminState>) -> Json<DaemonState> {
     Json(admin.source.state().await)
 }
 
-/// Streams a snapshot. It needs the same authorization as a change, because a snapshot exposes the whole pool
-/// and costs a copy of it in memory.
+/// `GET /v1/snapshot`: streams a backup of the replicated state. It needs the same authorization as a change,
+/// because a snapshot exposes the whole pool and costs a copy of it in memory.
 async fn snapshot(
     State(admin): State<AdminState>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

@@ -1,4 +1,5 @@
-//! Lets gRPC callers send any text as `:authority`.
+//! Lets gRPC callers send any text as `:authority`, by overwriting ("masking") that HTTP/2 header as it
+//! arrives.
 //!
 //! By default Envoy sends its cluster's name, which under Istio is `outbound|8081||…`. Other gRPC servers
 //! accept that, but `h2` resets every call whose authority is not valid in a URI. No gRPC service here reads
@@ -29,19 +30,20 @@ const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 
-/// A header block of more bytes or frames passes unchanged. This is twice the largest request head.
+/// A header block with more bytes or frames than these limits is passed on unmasked. The byte limit is twice
+/// the largest request head.
 const BLOCK_BYTES_MAX: usize = 32 * 1024;
 const BLOCK_FRAMES_MAX: usize = 16;
 
-/// Overwrites the authorities in the incoming bytes of one HTTP/2 connection.
+/// Overwrites each `:authority` header in the incoming bytes of one HTTP/2 connection.
 #[derive(Debug)]
 pub(crate) struct AuthorityMask {
-    /// The number of bytes until the next frame begins.
+    /// How many incoming bytes to pass unexamined before the next frame begins.
     skip: usize,
-    /// Bytes held back from the reader. Empty unless a read has ended within a header block or a frame's
-    /// head.
+    /// Bytes that were read from the socket but not yet passed on. Empty unless a read has ended within a
+    /// header block or a frame header.
     held: Vec<u8>,
-    /// How many of the held bytes are ready for the reader.
+    /// How many of the `held` bytes have been scanned, and may be passed on.
     scanned: usize,
 }
 
@@ -80,7 +82,8 @@ impl AuthorityMask {
     }
 }
 
-/// Masks all complete header blocks, and returns how many bytes may pass.
+/// Masks `:authority` in all complete header blocks in `bytes`, and returns how many bytes may be passed on.
+/// `skip` carries the distance to the next frame from one call to the next.
 fn scan(bytes: &mut [u8], skip: &mut usize) -> usize {
     let mut at = *skip;
     while let Some(length) = bytes.get_mut(at..).and_then(mask_frame) {
@@ -90,8 +93,8 @@ fn scan(bytes: &mut [u8], skip: &mut usize) -> usize {
     at.min(bytes.len())
 }
 
-/// Masks the header block that the first frame begins, if any. Returns that frame's length, or `None` if
-/// more bytes are needed.
+/// If the first frame in `bytes` begins a header block, masks the block's `:authority`. Returns that frame's
+/// length, or `None` if more bytes are needed.
 fn mask_frame(bytes: &mut [u8]) -> Option<usize> {
     let first = Frame::at(bytes, 0)?;
     let length = first.payload.end;
@@ -110,6 +113,7 @@ fn mask_frame(bytes: &mut [u8]) -> Option<usize> {
     Some(length)
 }
 
+/// Masks `:authority` in a header block that is spread over these ranges of `bytes`.
 fn mask_block(bytes: &mut [u8], fragments: &[Range<usize>]) {
     if let [whole] = fragments {
         return hpack::mask_authority(&mut bytes[whole.clone()]);
@@ -120,6 +124,7 @@ fn mask_block(bytes: &mut [u8], fragments: &[Range<usize>]) {
     positions().zip(block).for_each(|(at, byte)| bytes[at] = byte);
 }
 
+/// An HTTP/2 frame's type and flags, and the position of its payload in the buffer.
 struct Frame {
     kind: u8,
     flags: u8,
@@ -134,7 +139,8 @@ impl Frame {
         Some(Self { kind, flags, payload: start..start + length })
     }
 
-    /// Where the payload is without padding and priority. `None` if it is too short for them.
+    /// The position of the frame's header block fragment: its payload without padding and priority fields.
+    /// `None` if the payload is too short to hold those.
     fn fragment(&self, payload: &[u8]) -> Option<Range<usize>> {
         let has = |flag| self.kind == HEADERS && self.flags & flag != 0;
         let before = usize::from(has(PADDED)) + if has(PRIORITY) { PRIORITY_BYTES } else { 0 };
@@ -143,7 +149,8 @@ impl Frame {
     }
 }
 
-/// Masks a connection that sends the preface and then `frames`, reading `step` bytes at a time.
+/// For tests and fuzzing: passes the HTTP/2 preface and then `frames` through the mask, `step` bytes at a
+/// time, and returns the masked bytes.
 pub fn read_all(frames: &[u8], step: usize) -> Vec<u8> {
     let sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", frames].concat();
     let (mut stream, mut mask) = (&sent[..], AuthorityMask::new());

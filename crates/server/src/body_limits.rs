@@ -12,15 +12,15 @@ pub const MESSAGE_MAX: usize = 1024 * 1024;
 /// The largest body of an HTTP request, in bytes.
 pub const BODY_MAX: usize = 64 * 1024;
 
-/// The largest body of a batch of requests, in bytes.
+/// The largest body of an HTTP batch request, which holds many calls, in bytes.
 pub const BATCH_BODY_MAX: usize = 1024 * 1024;
 
-/// The budget for all partial bodies together.
+/// The most memory that all partially received bodies may take together.
 pub const PARTIAL_BODIES_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 static PARTIAL_BODIES: BodyBudget = BodyBudget::new(PARTIAL_BODIES_MAX_BYTES);
 
-/// One body's part of the budget, released on drop.
+/// The bytes of the memory budget that one request body has reserved. They are released on drop.
 #[derive(Debug)]
 pub struct BodyReservation {
     budget: &'static BodyBudget,

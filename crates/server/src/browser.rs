@@ -18,8 +18,8 @@ pub fn is_same_origin(headers: &HeaderMap) -> bool {
     site.is_some() && site == text(header::HOST)
 }
 
-/// Tests the name in `Host`, in lower case and without port or brackets. A request without the header passes,
-/// because it is not from a browser.
+/// Applies `test` to the name in the `Host` header, in lower case and without port or brackets. A request
+/// without the header passes, because it is not from a browser.
 pub fn host_is(headers: &HeaderMap, test: impl FnOnce(&str) -> bool) -> bool {
     headers.get(header::HOST).is_none_or(|host| {
         Authority::try_from(host.as_bytes())

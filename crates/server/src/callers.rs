@@ -1,8 +1,9 @@
-//! Caller authentication and the connection limit per address.
+//! Authenticates the callers that ask for rate limit decisions, and limits the connections per client
+//! address.
 //!
 //! `caller_tls.client_ca` requires a client certificate and `caller_tokens_file` requires a bearer token;
-//! both may be set. The limit on new buckets applies per [`Caller`]: the token's owner, else the certificate,
-//! else the address.
+//! both may be set. Each [`Caller`] may create only a limited number of new buckets. A caller is identified
+//! by its token's owner, or else by its certificate, or else by its address.
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, HeaderValue, header};
@@ -70,6 +71,7 @@ impl CallerTls {
     }
 }
 
+/// The TLS configurations of the HTTP listeners and of the gRPC listener, in that order.
 fn server_configs(files: &TlsFiles) -> Result<(Arc<ServerConfig>, Arc<ServerConfig>), TlsError> {
     Ok((files.server(&["h2", "http/1.1"])?, files.server(&["h2"])?))
 }
@@ -78,7 +80,7 @@ fn server_configs(files: &TlsFiles) -> Result<(Arc<ServerConfig>, Arc<ServerConf
 #[derive(Debug)]
 pub struct BearerTokens(ArcSwap<HashMap<Digest, Caller>>);
 
-/// Tokens are looked up by hash, so that timing reveals nothing about them.
+/// The hash of a bearer token. Tokens are looked up by hash, so that timing reveals nothing about them.
 type Digest = [u8; blake3::OUT_LEN];
 
 impl BearerTokens {
@@ -103,10 +105,11 @@ fn owners_by_digest(tokens: &[(Arc<str>, Secret)]) -> HashMap<Digest, Caller> {
     tokens.iter().map(|(name, token)| (digest(token), Caller::token(name))).collect()
 }
 
-/// A proxy that calls `/v1/forward-auth` sends its token here, because `Authorization` belongs to its client.
+/// The header in which a proxy that calls `/v1/forward-auth` sends its bearer token. The proxy cannot use
+/// `Authorization`, which belongs to its own client.
 const TOKEN_HEADER: &str = "x-quorate-token";
 
-/// The identity of one connection's peer.
+/// The identity of the client at the other end of one connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionIdentity {
     address: IpAddr,

@@ -23,25 +23,27 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-/// The most calls of one connection that may be cancelled before they are read, as by a proxy's timeout
-/// during a pause. By default h2 treats more than 20 as an attack, and ends the connection's other calls too.
+/// The most HTTP/2 streams of one connection that the client may reset before the server has read them. A
+/// proxy resets many when its timeouts fire while the daemon stalls. By default h2 treats more than 20 as an
+/// attack, and ends the connection's other calls too.
 const CANCELLED_MAX: usize = 10_000;
 /// How many times per idle timeout a connection is checked for requests.
 const IDLE_CHECKS: u32 = 20;
-/// At shutdown, a connection is cut after this long without a request. HTTP/2 would wait for the caller's
-/// goodbye, which a frozen or vanished caller never sends.
+/// At shutdown, a connection is cut after this long without a request. A graceful HTTP/2 shutdown would wait
+/// for the caller's reply, which a frozen or vanished caller never sends.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 /// Like `STOP_GRACE`, for a connection that has never carried a request.
 const STOP_GRACE_UNUSED: Duration = Duration::from_millis(250);
-/// At shutdown, a connection to the HTTP listener stays open this long. HTTP/1 has no GOAWAY: a request that
-/// crosses the close fails, and its caller cannot tell whether it was charged. So a busy connection ends with
-/// a response that announces the close.
+/// At shutdown, a connection to the HTTP listener stays open this long, so that a busy one can end with a
+/// `Connection: close` response. HTTP/1 has no GOAWAY: a request that races with the close fails, and its
+/// caller cannot tell whether it was charged.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// Limits on one connection.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimits {
-    /// The longest wait for the first request, and in HTTP/1 for the rest of a head that has begun.
+    /// The longest wait for a connection's first request. In HTTP/1, also the longest time from the first to
+    /// the last byte of a request's headers.
     pub head_timeout: Duration,
     /// A connection without requests for this long is closed.
     pub idle_timeout: Duration,
@@ -88,7 +90,8 @@ pub async fn serve<S, B>(
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    // Hold the permit and the slot until the connection ends.
+    // The connection counts against the total limit and its address's limit until these two guards are
+    // dropped.
     let Accepted { protocol, stream, peer, permit: _permit, slot: _slot } = accepted;
     let stream = match stream.register() {
         Ok(stream) => stream,
@@ -205,8 +208,11 @@ async fn serve_stream<S, B>(
 
 /// A timer or signal that affects a connection, apart from its requests.
 enum ConnectionEvent {
+    /// The server is shutting down.
     Stop,
+    /// The connection has reached its maximum age.
     Aged,
+    /// It is time to check whether the connection is idle.
     IdleCheck,
 }
 
@@ -216,7 +222,7 @@ impl ConnectionEvent {
     }
 }
 
-/// Resolves this long after the stop signal.
+/// Resolves `time` after the server's stop signal.
 async fn stopped_for(time: Duration, mut stopping: watch::Receiver<bool>) {
     // A server that was dropped has stopped too.
     let _ = stopping.wait_for(|stop| *stop).await;

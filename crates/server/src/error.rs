@@ -1,8 +1,8 @@
-//! Errors at the start of the front ends.
+//! The errors of starting the HTTP and gRPC listeners and their worker threads.
 
 use std::net::SocketAddr;
 
-/// Why the front ends could not start.
+/// Why the listeners or their worker threads could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// Binding an address failed.

@@ -4,7 +4,7 @@
 //!
 //! - With `on_store_failure: deny`, a store outage is answered OVER_LIMIT, with the header
 //!   `x-ratelimit-reason: store_unavailable`.
-//! - A cost above [`COST_MAX`] is clamped to that value, which no limit admits, whereas HTTP rejects it.
+//! - A cost above [`COST_MAX`] is clamped to that value, which no limit admits. (The HTTP API rejects it.)
 //!   Costs often come from the very clients that are being limited.
 //! - Values may hold any bytes, and a descriptor without entries matches no policy.
 //! - A request that is too large to decide is answered OVER_LIMIT.
@@ -58,32 +58,34 @@ use tracing::field::Empty;
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 /// The path prefix of the health service.
 const HEALTH: &str = "/grpc.health.v1.Health/";
-/// The margin left for the response to travel back is the caller's timeout divided by this.
+/// A decision must end a *margin* before the caller's timeout, so that the response can travel back. The
+/// margin is the timeout divided by this.
 const MARGIN_DIVISOR: u32 = 8;
-/// The least margin, which covers scheduling delays on a busy machine. A margin never exceeds half the
-/// timeout.
+/// The least time that is left for the response to travel back. It covers scheduling delays on a busy
+/// machine. The margin still never exceeds half the caller's timeout.
 const MARGIN_MIN: Duration = Duration::from_millis(5);
-/// The largest margin.
+/// The most time that is left for the response to travel back.
 const MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// Serves the connections of the gRPC listener.
 #[derive(Clone, Debug)]
 pub struct Grpc<D> {
-    /// The handler for `caller`, the identity of the connection. A request with a bearer token gets its own
-    /// copy.
+    /// The handler that decides on behalf of `caller`, the connection's identity. A request whose bearer
+    /// token names another caller gets its own copy.
     handler: Arc<RateLimitHandler<D>>,
     caller: Caller,
+    /// The gRPC health and reflection services.
     side_services: Routes,
     identity: Option<ConnectionIdentity>,
 }
 
-/// The response body of a decision or of a side service.
+/// The response body of a rate limit decision (left), or of the health or reflection service (right).
 type ReplyBody = Either<unary::UnaryBody, tonic::body::Body>;
 type ResponseFuture = BoxFuture<'static, Result<http::Response<ReplyBody>, Infallible>>;
 
 impl<D: Decide> Grpc<D> {
-    /// Creates the service. `header_choice` selects the rate limit headers. Other methods go to `rest` (see
-    /// [`side_services`]).
+    /// Creates the service. `decide` is the rate limiter, and `header_choice` selects the rate limit headers.
+    /// Calls of methods other than `ShouldRateLimit` go to `rest` (see [`side_services`]).
     #[must_use]
     pub fn new(
         decide: D,
@@ -96,7 +98,7 @@ impl<D: Decide> Grpc<D> {
         Self { handler, caller: Caller::ANYONE, side_services: rest, identity: None }
     }
 
-    /// With a `dialect`, answers as envoyproxy/ratelimit does.
+    /// If `dialect` is set, makes the service answer in the form that envoyproxy/ratelimit does.
     pub(super) fn with_dialect(self, dialect: Option<Arc<Dialect>>) -> Self {
         Self {
             handler: Arc::new(RateLimitHandler { dialect, ..self.handler.on_behalf_of(self.caller) }),
@@ -146,7 +148,8 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Grpc<D> {
     }
 }
 
-/// Builds the health and reflection services. Health follows `ready` until `stopping`.
+/// Builds the gRPC health and reflection services. The health status mirrors `ready`, and becomes
+/// `NOT_SERVING` once `stopping` is set.
 ///
 /// # Errors
 /// [`ServerError::Reflection`]
@@ -199,7 +202,9 @@ pub async fn fuzz<D: Decide>(bytes: &[u8], decide: &D) -> Result<Vec<u8>, Status
 /// The handler of `ShouldRateLimit`.
 #[derive(Debug)]
 struct RateLimitHandler<D> {
+    /// The rate limiter.
     decide: D,
+    /// Set if responses take the form of envoyproxy/ratelimit's.
     dialect: Option<Arc<Dialect>>,
     header_choice: HeaderChoice,
     timeout: Duration,
@@ -207,6 +212,7 @@ struct RateLimitHandler<D> {
 }
 
 impl<D: Decide> RateLimitHandler<D> {
+    /// A copy of the handler whose requests count as those of `caller`.
     fn on_behalf_of(&self, caller: Caller) -> Self {
         let (header_choice, timeout, metrics) =
             (self.header_choice.clone(), self.timeout, Arc::clone(&self.metrics));
@@ -253,9 +259,10 @@ impl<D: Decide> RateLimitHandler<D> {
         })
     }
 
+    /// Reads one call's message, decides it within `deadline`, and encodes the response.
     async fn answer(&self, body: Incoming, deadline: Option<Duration>) -> http::Response<unary::UnaryBody> {
-        // Keep the reservation to the end, because a large message stays in memory while its request waits
-        // for a lease.
+        // Keep the memory reservation to the end, because a large message stays in memory while its request
+        // waits for a lease.
         let mut reservation = BodyReservation::empty();
         let received = unary::receive(body, MESSAGE_MAX, &mut reservation).await;
         let decode = |body: bytes::Bytes| request::decode(unary::message(&body)?);
@@ -276,7 +283,8 @@ impl<D: Decide> RateLimitHandler<D> {
         let answer = match &result {
             Ok(verdict) if verdict.allowed => RequestOutcome::Allowed,
             Ok(_) => {
-                // The response repeats the descriptors, and the denial may be for having too many.
+                // The response has an item per descriptor, so bound them: the request may have been denied
+                // for having too many.
                 message.descriptors.truncate(DESCRIPTORS_MAX);
                 message.descriptors.iter_mut().for_each(|each| each.entries.truncate(ENTRIES_MAX));
                 RequestOutcome::Denied
@@ -291,6 +299,8 @@ impl<D: Decide> RateLimitHandler<D> {
         unary::reply(result.map(encode))
     }
 
+    /// Counts and logs a request that is too large to decide, and returns a denial for that many
+    /// `descriptors`.
     #[cold]
     fn deny_oversized(&self, descriptors: usize, why: &str) -> Verdict {
         self.metrics.bad_request(Protocol::Grpc);
@@ -298,6 +308,7 @@ impl<D: Decide> RateLimitHandler<D> {
         Verdict { allowed: false, ..Verdict::new(Vec::new(), descriptors, false) }
     }
 
+    /// Encodes the verdict in the form that envoyproxy/ratelimit would.
     fn encode_in(
         &self,
         dialect: &Dialect,
@@ -370,6 +381,7 @@ fn decision_timeout(timeout: Duration) -> Duration {
     timeout.saturating_sub((timeout / MARGIN_DIVISOR).clamp(MARGIN_MIN, MARGIN_MAX).min(timeout / 2))
 }
 
+/// The keys and values of all the request's descriptors, in one list.
 #[inline]
 fn entries(message: &RateLimitRequest) -> Vec<(&str, &str)> {
     message.descriptors.iter().flat_map(|d| &d.entries).map(|e| (e.key.as_str(), e.value.as_str())).collect()
@@ -402,7 +414,8 @@ fn descriptors<'a>(
     message.descriptors.iter().enumerate().map(descriptor).collect()
 }
 
-/// Returns `None` for an unknown unit.
+/// Converts the limit that Envoy sends with a descriptor to a token bucket. Returns `None` for an unknown
+/// time unit.
 fn limit_override(wire: &RateLimitOverride) -> Option<TokenBucket> {
     let per = match RateLimitUnit::try_from(wire.unit).ok()? {
         RateLimitUnit::Unknown => return None,
@@ -417,6 +430,8 @@ fn limit_override(wire: &RateLimitOverride) -> Option<TokenBucket> {
     Some(TokenBucket { amount, per, burst: amount })
 }
 
+/// Converts Envoy's `hits_addend` to a cost in tokens, clamped to [`COST_MAX`]. A `negative` cost is a
+/// refund.
 fn cost(hits: u64, negative: bool) -> i64 {
     let cost = i64::try_from(hits).unwrap_or(COST_MAX).min(COST_MAX);
     if negative { -cost } else { cost }

@@ -1,4 +1,5 @@
-//! Times the head of an HTTP/1 request from its first byte.
+//! A timer for hyper that starts the timeout for an HTTP/1 request's headers (its *head*) at their first
+//! byte.
 //!
 //! hyper starts that timeout when the previous response ends, and so would close idle connections.
 
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-/// The timer of one connection.
+/// Creates the header timeouts of one connection. Clones share their state.
 #[derive(Clone, Debug)]
 pub(super) struct HeadTimer {
     timeout: Duration,

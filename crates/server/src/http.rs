@@ -2,6 +2,10 @@
 //! `/v1/renew`, `/v1/release`, `/v1/pause` and `/v1/explain`, batches of them, `/v1/forward-auth` for
 //! proxies, and their OpenAPI document.
 //!
+//! A *check* asks whether a request may pass, and charges it if so. A *report* charges usage afterwards. A
+//! *settlement* replaces a check's estimated cost with the actual one. *Permits* are slots of a concurrency
+//! limit, which callers acquire, renew and release. A *pause* blocks a bucket for a time.
+//!
 //! Every body is parsed as JSON regardless of its content type, so that a plain `curl -d` works.
 
 mod answer;
@@ -55,9 +59,10 @@ use tokio::time::Instant;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
 
-/// The largest request head where forward-auth is configured, because proxies pass on their clients' headers.
+/// The most bytes of request headers if `/v1/forward-auth` is enabled. The limit is raised because proxies
+/// pass on their clients' headers.
 pub(super) const FORWARDED_HEAD_MAX: usize = 128 * 1024;
-/// The most header fields in a request where forward-auth is configured.
+/// The most header fields in a request if `/v1/forward-auth` is enabled.
 pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
 /// An oversized body is read and discarded up to this many times its limit. Closing the connection while the
 /// caller still sends would lose the response.
@@ -70,19 +75,22 @@ const NOTHING_HERE: &str = "there is nothing here; decisions are at POST /v1/che
 /// Serves the connections of the HTTP listener.
 #[derive(Clone, Debug)]
 pub struct Http<D> {
-    /// The handlers for `caller`, the identity of the connection. A request with a bearer token gets its own
-    /// copy.
+    /// The handlers that decide on behalf of `caller`, the connection's identity. A request whose bearer
+    /// token names another caller gets its own copy.
     endpoints: Arc<Endpoints<D>>,
     caller: Caller,
     identity: Option<ConnectionIdentity>,
 }
 
+/// The handlers of the HTTP endpoints, bound to one caller.
 #[derive(Debug)]
 struct Endpoints<D> {
+    /// The rate limiter.
     decide: D,
-    /// The other end of the connection. It is kept here, because a future that captures an `IpAddr` is copied
-    /// whole for each request, despite `boxed`.
+    /// The client's IP address. It is a field and not an argument, because a future that captures an `IpAddr`
+    /// is copied whole for each request, despite `boxed`.
     peer: IpAddr,
+    /// Set if the listener emulates envoyproxy/ratelimit.
     dialect: Option<Arc<Dialect>>,
     forward_auth: Option<Arc<ForwardAuth>>,
     header_choice: HeaderChoice,
@@ -107,7 +115,7 @@ impl<D: Decide> Http<D> {
         Self { endpoints: Arc::new(endpoints), caller: Caller::ANYONE, identity: None }
     }
 
-    /// With a `dialect`, also serves `/json` and `/healthcheck`.
+    /// If `dialect` is set, also serves envoyproxy/ratelimit's endpoints `/json` and `/healthcheck`.
     pub(super) fn with_dialect(self, dialect: Option<Arc<Dialect>>) -> Self {
         Self {
             endpoints: Arc::new(Endpoints { dialect, ..self.endpoints.on_behalf_of(self.caller) }),
@@ -143,8 +151,8 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Http<D> {
                 let endpoints = if caller == self.caller {
                     Arc::clone(&self.endpoints)
                 } else {
-                    // A caller with a token is not a foreign web page, and may just be passing on its
-                    // client's headers.
+                    // Skip the check against cross-origin requests. A caller with a token is not a foreign
+                    // web page, and may just be passing on its client's `Origin`.
                     if request.uri().path() != "/v1/forward-auth" {
                         request.headers_mut().remove(header::ORIGIN);
                     }
@@ -164,6 +172,7 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Http<D> {
 }
 
 impl<D: Decide> Endpoints<D> {
+    /// A copy of the handlers whose requests count as those of `caller`.
     fn on_behalf_of(&self, caller: Caller) -> Self {
         Self {
             decide: self.decide.on_behalf_of(caller),
@@ -230,6 +239,7 @@ impl<D: Decide> Endpoints<D> {
         })
     }
 
+    /// Counts a client error in the metrics of bad requests, unless its status is 404 or 409.
     fn count_refusal(&self, problem: &Problem, began: Instant) {
         let lost = [StatusCode::NOT_FOUND, StatusCode::CONFLICT].contains(&problem.status());
         if problem.status().is_client_error() && !lost {
@@ -253,6 +263,8 @@ impl<D: Decide> Endpoints<D> {
         Ok(self.count_decision(body.domain(), operation, &answer, began)?.response(&self.header_choice))
     }
 
+    /// Records the limiter's answer in the metrics and the trace, and returns the reply. Fails if the region
+    /// could not decide yet.
     fn count_decision<'a>(
         &self,
         domain: &str,
@@ -276,7 +288,7 @@ impl<D: Decide> Endpoints<D> {
         }
     }
 
-    /// `POST /v1/settle`: replaces the estimate of an admitted request with what it cost.
+    /// `POST /v1/settle`: replaces the estimated cost of an admitted request with its actual cost.
     async fn settle(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let bytes = self.read_body(request, BODY_MAX).await?;
         let began = Instant::now();
@@ -290,13 +302,15 @@ impl<D: Decide> Endpoints<D> {
         Reply::Settlement(settlement)
     }
 
-    /// `POST /v1/progress`: keeps an estimate open, and notes its cost so far.
+    /// `POST /v1/progress`: records the cost so far of a request that was admitted with an estimated cost,
+    /// and extends the deadline for settling it.
     async fn progress(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let bytes = self.read_body(request, BODY_MAX).await?;
         let open_for = self.with_timeout(parse::<SettleBody<'_>>(&bytes)?.keep_open(&self.decide)).await?;
         Ok(json(Response::default(), response::kept_open_json(open_for)))
     }
 
+    /// `/json`: envoyproxy/ratelimit's endpoint, which takes Envoy's gRPC request as JSON.
     async fn envoy_json(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let dialect = self.dialect.as_ref().ok_or_else(undecided)?;
         let bytes = self.read_body(request, BODY_MAX).await?;
@@ -378,7 +392,7 @@ impl<D: Decide> Endpoints<D> {
             .map(|decided| decided.unwrap_or_else(|_| Err(self.timed_out())))
     }
 
-    /// Counts a decision that took too long, and returns its problem.
+    /// Counts a decision that took too long, and returns its 503 error.
     fn timed_out(&self) -> Problem {
         self.metrics.timed_out(Protocol::Http);
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no decision in time; try again")
@@ -447,7 +461,7 @@ fn span(headers: &HeaderMap, name: &'static str) -> Span {
     trace::request(headers, || verdict_span(name, "server"))
 }
 
-/// A span with the fields for [`record_verdict`]. `kind` is OpenTelemetry's.
+/// A span with empty fields for [`record_verdict`] to fill. `kind` is the OpenTelemetry span kind.
 fn verdict_span(name: &'static str, kind: &'static str) -> Span {
     trace_span!(
         "http",

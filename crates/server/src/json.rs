@@ -1,4 +1,4 @@
-//! Reads request bodies as JSON Schema describes them, where serde would differ.
+//! Wrappers that make serde accept exactly the objects and integers that JSON Schema does.
 
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, Unexpected, Visitor};
@@ -27,7 +27,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     }
 }
 
-/// A whole number, also if it is written as `2.0` or `1e6`. Its range is not checked yet, and saturates.
+/// A JSON integer, which may also be written as `2.0` or `1e6`. An integer above `i64::MAX` saturates. The
+/// caller checks the range.
 pub struct WholeNumber(pub i64);
 
 impl<'de> Deserialize<'de> for WholeNumber {

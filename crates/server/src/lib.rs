@@ -1,8 +1,10 @@
-//! The front ends for callers, operators and probes.
+//! The daemon's network servers: HTTP and gRPC for callers that ask for rate limit decisions, and the admin
+//! listener for operators and health probes.
 //!
 //! One worker thread per core serves callers, each with its own runtime. A connection stays on its worker, so
 //! a request never moves between threads. It passes through [`listen`], `worker` and [`connection`] to
-//! [`http`] or [`grpc`]. The [`admin`] listener shares the connection code, but runs on the control runtime.
+//! [`http`] or [`grpc`]. The [`admin`] listener shares the connection code, but runs on the daemon's control
+//! runtime and not on a worker.
 //!
 //! An endpoint's handler is in [`http`] or below [`admin`], and its entry of the OpenAPI document is in the
 //! `operations.rs` there. The schemas are derived from the types of its bodies. A test says how to renew the
@@ -54,21 +56,21 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use worker::Worker;
 
-/// See [`Options::can_decide`].
+/// The longest time for which a starting daemon delays accepting connections. See [`Options::can_decide`].
 pub const FIRST_ACCEPT_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The listeners for callers; see [`listen::bind`].
 #[derive(Debug)]
 pub struct Listeners<L = TcpListener> {
-    /// Decisions over HTTP.
+    /// The listener for rate limit requests over HTTP.
     pub http: L,
-    /// Decisions over gRPC.
+    /// The listener for rate limit requests over gRPC.
     pub grpc: L,
 }
 
 /// The settings of the HTTP and gRPC front ends.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Worker threads.
+    /// The number of worker threads.
     pub workers: usize,
     /// The most concurrent connections per listener. Further ones wait in the backlog.
     pub connections_max: usize,
@@ -84,8 +86,8 @@ pub struct Options {
     pub forward_auth: Option<Arc<ForwardAuth>>,
     /// The rate limit headers to send.
     pub limit_headers: LimitHeaders,
-    /// If set, the front ends answer as envoyproxy/ratelimit does. The `Core` supplies the policies for its
-    /// debug port.
+    /// If set, both listeners answer as envoyproxy/ratelimit does. The limiter's shared state, `Core`,
+    /// supplies the policies that the debug port lists.
     pub ratelimit: Option<(Arc<RatelimitOptions>, Arc<Core>)>,
     /// If set, the first connections wait in the backlog until this is true, for at most
     /// [`FIRST_ACCEPT_DELAY_MAX`]. Callers then see a restart as a short delay instead of a burst of errors.
@@ -112,12 +114,13 @@ impl Default for Options {
     }
 }
 
-/// The running front ends.
+/// A handle to the running HTTP and gRPC listeners and their worker threads.
 #[derive(Debug)]
 pub struct Server {
     http: SocketAddr,
     grpc: SocketAddr,
     drain_timeout: Duration,
+    /// Set once shutdown has begun. HTTP/1 responses then carry `Connection: close`.
     draining: Arc<AtomicBool>,
     /// The signal that ends the `acceptors`.
     close: watch::Sender<bool>,
@@ -212,7 +215,8 @@ impl Server {
 
     /// Keeps serving, but makes each HTTP/1 response close its connection (RFC 9112, section 9.6).
     ///
-    /// Closing an idle HTTP/1 connection later could race with a request. HTTP/2 has GOAWAY for that.
+    /// Call this before shutdown, because closing an idle HTTP/1 connection could race with a request. HTTP/2
+    /// has GOAWAY for that.
     pub fn stop_keep_alive(&self) {
         self.draining.store(true, Ordering::Relaxed);
     }
@@ -222,7 +226,8 @@ impl Server {
     pub async fn drain(self) -> bool {
         // The listeners close first, so that a caller who reconnects is refused and may go elsewhere.
         self.close.send_replace(true);
-        // A worker that hangs blocks its acceptor. The panic hook has already reported any panic.
+        // The wait is bounded because a worker that hangs blocks its acceptor. Join errors are ignored, since
+        // the panic hook has already reported any panic.
         let _ = tokio::time::timeout(self.drain_timeout, futures::future::join_all(self.acceptors)).await;
         self.draining.store(true, Ordering::Relaxed);
         self.stop.send_replace(true);

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 const BACKLOG: i32 = 1024;
 /// The pause after `accept` fails, usually because the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The least time between two warnings about refused connections. The log's repeat filter cannot limit them:
-/// each names an address, so a flood from many addresses consists of distinct lines.
+/// The least time between two warnings about refused connections. The log's filter for repeated lines cannot
+/// limit these warnings, because each names a different address.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Listens on an address; port 0 takes a free one. `[::]` includes IPv4, also on a kernel without IPv6.
@@ -49,7 +49,7 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, ServerError> {
     })
 }
 
-/// Like [`bind`], also for errors, for an address that may be a Unix socket.
+/// Like [`bind`], for an address that may also be a Unix socket. Fails if the address cannot be bound.
 pub fn bind_for_callers(address: &CallerAddress) -> Result<Listener, ServerError> {
     match address {
         CallerAddress::Tcp(address) => bind(*address).map(Listener::Tcp),
@@ -67,7 +67,9 @@ pub struct Accepted {
     /// The remote address.
     pub peer: SocketAddr,
     pub(super) stream: Stream,
+    /// Counts the connection against the listener's total limit, until dropped.
     pub(super) permit: OwnedSemaphorePermit,
+    /// Counts the connection against its client address's limit, until dropped.
     pub(super) slot: Option<AddressSlot>,
 }
 
@@ -78,7 +80,9 @@ pub struct Acceptor {
     protocol: Protocol,
     permits: Arc<Semaphore>,
     stopping: watch::Receiver<bool>,
+    /// The connection limit per client address, and the counter of the connections that it has refused.
     addresses: Option<(Arc<AddressLimit>, Counter)>,
+    /// When a refused connection was last logged.
     warned_at: Option<Instant>,
 }
 
@@ -122,8 +126,9 @@ impl Acceptor {
         }
     }
 
-    /// Closes the listener and returns the connections in its backlog, as far as the limits allow. Their
-    /// callers may have sent a request, and after a reset would have to presume that it was charged.
+    /// Closes the listener and returns the connections in its backlog, as far as the connection limits allow.
+    /// They must still be served: a caller that has sent a request and gets a TCP reset must presume that it
+    /// was charged.
     fn close(self) -> Vec<Accepted> {
         let Self { listener, protocol, permits, addresses, .. } = self;
         let waiting = listener.close(permits.available_permits()).unwrap_or_default();
@@ -185,7 +190,8 @@ async fn hand_over(accepted: Accepted, queue: Option<&mpsc::Sender<Accepted>>) {
     }
 }
 
-/// Returns true at most once per [`WARNING_INTERVAL`].
+/// Whether a warning may be logged now, which is true at most once per [`WARNING_INTERVAL`]. Updates
+/// `warned_at`.
 fn is_due(warned_at: &mut Option<Instant>) -> bool {
     let due = warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
     if due {

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 pub const PATH: &str = "/v1/openapi.json";
 pub const JSON: &str = "application/json";
 
+/// An OpenAPI document that is being built.
 pub struct Document {
     root: Value,
     schemas: Schemas,
@@ -26,14 +27,15 @@ struct Schemas {
     answers: SchemaGenerator,
 }
 
-/// One method of one path.
+/// Adds parameters, a request body and responses to one OpenAPI operation: one method of one path.
 pub struct OperationBuilder<'d> {
     fields: &'d mut Value,
     schemas: &'d mut Schemas,
 }
 
 impl Document {
-    /// Starts a document. `tokens` has the name and description of each token that its operations accept.
+    /// Starts a document. `tokens` has the name and description of each bearer token that its operations
+    /// accept.
     pub fn new(title: &str, description: &str, tokens: &[(&str, &str)]) -> Self {
         let mut root = json!({
             "openapi": "3.1.0",
@@ -79,14 +81,14 @@ impl Document {
 }
 
 impl OperationBuilder<'_> {
-    /// Sets a field that has no method of its own, such as `tags`.
+    /// Sets any field of the operation, such as `tags`, for which the builder has no method.
     pub fn with(self, field: &str, value: Value) -> Self {
         self.fields[field] = value;
         self
     }
 
-    /// Adds a parameter. `place` is `path`, `query` or `header`. An object in the query stands for any other
-    /// keys.
+    /// Adds a parameter. `place` is `path`, `query` or `header`. A query parameter with an object schema
+    /// stands for all parameters that are not listed by name.
     pub fn parameter(self, (place, name): (&str, &str), schema: Value, description: &str) -> Self {
         let parameter = json!({
             "in": place,
@@ -99,12 +101,14 @@ impl OperationBuilder<'_> {
         self
     }
 
+    /// Sets the request body to JSON with the schema of `T`.
     pub fn takes<T: JsonSchema>(self, example: Value) -> Self {
         let schema = self.schemas.requests.subschema_for::<T>();
         self.takes_as((JSON, schema.into()), example)
     }
 
-    /// The body is an object whose only field, `name`, is a list of up to `most` items.
+    /// Sets the request body to an object whose only field, `name`, is a list of up to `most` items of type
+    /// `T`.
     pub fn takes_list<T: JsonSchema>(self, name: &str, most: usize, example_item: &Value) -> Self {
         let items = self.schemas.requests.subschema_for::<T>();
         let schema = json!({
@@ -123,11 +127,13 @@ impl OperationBuilder<'_> {
         self
     }
 
+    /// Sets the request body, with the media type `kind`.
     pub fn takes_as(self, (kind, schema): (&str, Value), example: Value) -> Self {
         let content = json!({ kind: { "schema": schema, "example": example } });
         self.with("requestBody", json!({ "required": true, "content": content }))
     }
 
+    /// Adds a JSON response with the schema of `T`.
     pub fn answers<T: JsonSchema>(self, status: u16, description: &str) -> Self {
         let schema = self.schemas.answers.subschema_for::<T>();
         self.answers_as(status, description, (JSON, schema.into()))
@@ -137,7 +143,7 @@ impl OperationBuilder<'_> {
         self.answers_as(200, description, (kind, json!({ "type": "string" })))
     }
 
-    /// Adds a problem for each status and its meaning.
+    /// Adds an `application/problem+json` response for each pair of status and description.
     pub fn fails(self, problems: &[(u16, &str)]) -> Self {
         let schema: Value = self.schemas.answers.subschema_for::<ProblemBody<'_>>().into();
         problems.iter().fold(self, |operation, &(status, description)| {
@@ -145,8 +151,8 @@ impl OperationBuilder<'_> {
         })
     }
 
-    /// Adds a response body of the media type `kind`. A status may have several, and keeps its first
-    /// description.
+    /// Adds a response body of the media type `kind`. One status may have several media types, and keeps the
+    /// description that was given first.
     pub fn answers_as(self, status: u16, description: &str, (kind, schema): (&str, Value)) -> Self {
         let operation = self.answers_empty(status, description);
         operation.fields["responses"][status.to_string()]["content"][kind] = json!({ "schema": schema });
@@ -161,7 +167,7 @@ impl OperationBuilder<'_> {
         self
     }
 
-    /// Adds a header, with a value of the JSON type `kind`, that the answer with this status may have.
+    /// Adds a header that the response with this `status` may have. `kind` is the JSON type of its value.
     pub fn sends(self, status: u16, (name, kind): (&str, &str), description: &str) -> Self {
         self.fields["responses"][status.to_string()]["headers"][name] =
             json!({ "schema": { "type": kind }, "description": description });
@@ -176,7 +182,8 @@ fn push(list: &mut Value, item: Value) {
     }
 }
 
-/// Rewrites a doc comment for readers who see JSON and not Rust.
+/// Rewrites a schema's description, which comes from a Rust doc comment, in JSON's terms: `None` becomes
+/// `null`, and links become plain names.
 fn describe_as_json(schema: &mut Schema) {
     let Some(Value::String(text)) = schema.get_mut("description") else { return };
     let paragraphs: Vec<String> = text.split("\n\n").map(|lines| lines.replace('\n', " ")).collect();

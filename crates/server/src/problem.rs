@@ -117,7 +117,7 @@ impl axum::response::IntoResponse for Problem {
     }
 }
 
-/// The JSON pointer to the member `key` of what `pointer` leads to.
+/// Extends a JSON pointer by one object key, escaped as needed.
 #[must_use]
 pub fn child(mut pointer: String, key: &str) -> String {
     pointer.push('/');

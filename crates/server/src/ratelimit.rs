@@ -1,5 +1,5 @@
-//! Emulates what envoyproxy/ratelimit's container serves: its form of answers, `/json`, the debug port and
-//! statistics.
+//! Emulates envoyproxy/ratelimit, Envoy's reference rate limit service, so that Quorate can replace its
+//! container: the form of its responses, `/json`, the debug port and statistics.
 
 pub(super) mod debug;
 mod dialect;

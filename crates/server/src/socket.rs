@@ -60,6 +60,7 @@ impl Listener {
     }
 }
 
+/// A listener that is registered with a tokio runtime.
 #[derive(Debug)]
 pub(super) enum Listening {
     Tcp(tokio::net::TcpListener),

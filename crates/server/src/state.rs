@@ -1,5 +1,8 @@
 //! The JSON types of `GET /v1/state` and the other admin endpoints.
 //!
+//! Amounts are often in *micro-tokens*, which are millionths of a token. A region's *store* is where it keeps
+//! its buckets: Redis, or memory.
+//!
 //! The daemon writes them; `quorate status`, `quorate top` and the console read them. Field names are public
 //! API. Readers ignore unknown fields and every field has a default, so a daemon and a reader may differ in
 //! version.
@@ -295,7 +298,7 @@ pub struct PolicyState {
 }
 
 impl DaemonState {
-    /// The `unit` of the policy with this name.
+    /// The display unit, such as a currency, of the policy with this name. `None` if it has none.
     #[must_use]
     pub fn unit_of(&self, policy: &str) -> Option<&UnitState> {
         self.policies.iter().find(|known| known.name == policy)?.unit.as_ref()

@@ -7,15 +7,18 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream as hyper sees it. It hides its support for vectored writes, so that `h2` batches responses.
+/// A connection's socket as hyper sees it. The wrapper hides the socket's support for vectored writes, so
+/// that `h2` batches responses.
 ///
 /// On a vectored stream, `h2` does not copy a message of 256 bytes or more, and flushes it before it buffers
 /// the next. That costs a system call and a TCP segment per response, since most have about 300 bytes. On
 /// other streams it copies messages of up to 1 KiB, so all ready responses share one write.
 pub(super) struct HttpStream<S> {
     stream: S,
-    /// Masks `:authority`. Set only for gRPC, because the other listeners check the host name.
+    /// Overwrites the `:authority` header. Set only for gRPC, because the other listeners check the host
+    /// name.
     mask: Option<AuthorityMask>,
+    /// The timer of the request headers, which is told when bytes arrive.
     head: HeadTimer,
     /// Whether the pending write has already yielded to the worker's other tasks.
     has_yielded: bool,
@@ -47,8 +50,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
 
 /// Leaves [`AsyncWrite::is_write_vectored`] at its default, false.
 impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
-    /// Yields once before writing, so that a worker builds all responses of a batch and then sends them all.
-    /// If it alternated, its code and the kernel's would evict each other from the CPU caches.
+    /// Yields once before writing, so that a worker first builds all responses that are ready and then sends
+    /// them all. If the worker alternated between the two, its code and the kernel's would evict each other
+    /// from the CPU caches.
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
         // gRPC does not yield, because its responses share their writes anyway.
         self.has_yielded = !self.has_yielded && self.mask.is_none();

@@ -1,4 +1,4 @@
-//! Turns a client's bytes into text without failing.
+//! Decodes bytes from a client, such as a header value, as text even if they are not valid UTF-8.
 
 use std::borrow::Cow;
 

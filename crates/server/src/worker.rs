@@ -9,8 +9,8 @@ use tokio::task::JoinSet;
 
 /// The most accepted connections that may wait for a worker.
 const WORKER_QUEUE_MAX: usize = 256;
-/// How many ready tasks a worker runs before it polls for I/O. Under load, a request under a customer's plan
-/// takes less CPU with this than with tokio's default of 61.
+/// How many ready tasks a worker runs before it polls for I/O. Under load, this value costs less CPU per
+/// request than tokio's default of 61, for requests that are limited by a customer's plan.
 const TASKS_PER_TURN: u32 = 255;
 
 /// A thread that serves connections, with a runtime of its own.

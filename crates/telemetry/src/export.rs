@@ -1,5 +1,5 @@
-//! Exports spans through a bounded queue. A collector outage, however long, neither blocks requests nor
-//! floods the log.
+//! Exports trace spans to an OpenTelemetry collector through a bounded queue. A collector outage, however
+//! long, neither blocks requests nor floods the log.
 
 use opentelemetry::Context;
 use opentelemetry_sdk::Resource;

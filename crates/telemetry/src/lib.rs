@@ -26,15 +26,15 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 /// The log filter if neither the environment nor the configuration sets one.
 const FILTER_DEFAULT: &str = "info";
-/// Quietens libraries unless the filter names them. They warn about conditions that the daemon handles and
-/// logs itself, such as a lost Redis connection.
+/// Log directives that quieten third-party crates, unless the operator's filter names them. Those crates warn
+/// about conditions that the daemon handles and logs itself, such as a lost Redis connection.
 const LIBRARY_FILTER: &str = "openraft=error,chunked_wal=warn,raft_log=warn,fred=off,hyper=error,hyper_util=error,h2=error,tonic=error,\
                          tower=error,reqwest=error,rustls=error,opentelemetry=off,opentelemetry_sdk=off,opentelemetry_otlp=off";
 /// How long shutdown waits for the last spans to be exported.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for exporting one batch of spans.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the summaries of repeated lines are flushed.
+/// How often the counts of suppressed, repeated log lines are checked and written as summaries.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The format of the log, which always goes to stderr.
@@ -52,7 +52,7 @@ pub enum LogFormat {
 pub struct TelemetryOptions {
     /// The region's name, put on every span.
     pub region: String,
-    /// Distinguishes the daemon from the others of its cluster.
+    /// The daemon's name within its cluster, exported as `service.instance.id`.
     pub instance: String,
     /// The cluster's name, put on every span.
     pub cluster: String,
@@ -91,9 +91,11 @@ pub struct Telemetry {
     tracer: Option<SdkTracerProvider>,
     /// A separate runtime, so that exporting spans never delays a request.
     export_runtime: Option<tokio::runtime::Runtime>,
+    /// The throttle that suppresses repeated log lines.
     repeats: Arc<Repeats>,
     /// Dropping this ends `summary_thread`.
     summary_stop: Option<mpsc::Sender<()>>,
+    /// The thread that logs how often suppressed lines were repeated.
     summary_thread: Option<std::thread::JoinHandle<()>>,
 }
 
@@ -228,9 +230,11 @@ pub fn wall_clock() -> SystemTime {
     SystemTime::now()
 }
 
+/// The log filter to use: `QUORATE_LOG`, or else a valid `RUST_LOG`, or else a valid `configured` one, or
+/// else the default.
 fn filter_text(configured: Option<&str>) -> String {
     let variable = |name| std::env::var(name).ok().filter(|text| !text.trim().is_empty());
-    // RUST_LOG may be meant for another program.
+    // An invalid RUST_LOG is ignored, because it may be meant for another program.
     let shared = || variable("RUST_LOG").filter(|text| normalize(text).is_ok());
     variable("QUORATE_LOG")
         .or_else(shared)

@@ -1,8 +1,8 @@
 //! Prometheus metrics. [`TABLE`] and `docs/reference/metrics.md` list them all.
 //!
-//! Each daemon has its own registry, because one process can run several. The decision path holds its
-//! counters directly, so it takes no lock and looks up no label. Labels that callers control are bounded, so
-//! that callers cannot grow the registry.
+//! Each daemon has its own registry, because one process can run several. The code that decides requests
+//! holds its counters directly, so it takes no lock and looks up no label. Labels that callers control are
+//! bounded, so that callers cannot grow the registry.
 
 mod components;
 mod kinds;

@@ -17,9 +17,9 @@ use tracing::{Event, Level, Metadata};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Context, Filter};
 
-/// How long repeats of a line are suppressed.
+/// How long the repeats of a log line are suppressed after it is first written.
 pub const WINDOW: Duration = Duration::from_secs(10);
-/// The most times that one line is written per window.
+/// The most times that one log line is written per [`WINDOW`], if other lines come between its repeats.
 const WRITTEN_MAX: u32 = 5;
 /// The most distinct lines that are tracked. Further lines are not throttled.
 const LINES_MAX: usize = 512;
@@ -31,7 +31,8 @@ const TARGET: &str = "quorate::repeats";
 /// The event name for a refused connection or call: `quorate_logging::error!(name: REFUSAL_EVENT, ...)`.
 ///
 /// The remote side controls the fields of such a line, like its port or headers, and could defeat the
-/// throttle by varying them. Only the call site and the `refusal` field therefore distinguish these lines.
+/// throttle by varying them. So two such lines count as equal if they have the same call site and `refusal`
+/// field.
 pub const REFUSAL_EVENT: &str = "refusal";
 
 static WARNINGS: AtomicU64 = AtomicU64::new(0);
@@ -59,7 +60,7 @@ pub fn counts() -> LogCounts {
     }
 }
 
-/// The throttle's record of recent lines.
+/// The log throttle's state: the lines that were written recently, and how often each has repeated.
 #[derive(Debug)]
 pub struct Repeats {
     recent: Mutex<RecentLines>,
@@ -78,8 +79,9 @@ pub struct RepeatsFilter(pub std::sync::Arc<Repeats>);
 
 #[derive(Debug, Default)]
 struct RecentLines {
+    /// The tracked lines, by the hash that identifies each.
     known: HashMap<u64, RecentLine>,
-    /// The line that was written last, by module.
+    /// For each module, the hash of the line that it wrote last.
     last: HashMap<&'static str, u64>,
 }
 
@@ -88,8 +90,11 @@ struct RecentLine {
     level: Level,
     target: &'static str,
     text: String,
+    /// When the line's current window began.
     since: Duration,
+    /// How often the line was written in this window.
     written: u32,
+    /// How many repeats were left out of the log since the last summary.
     suppressed: u64,
 }
 
@@ -98,8 +103,8 @@ impl<S> Filter<S> for RepeatsFilter {
         true
     }
 
-    /// Allows every level. The default, `None`, would discard the hint of the filter that this one is
-    /// combined with.
+    /// Allows every level. With the default, `None`, the combined filter would lose the other filter's
+    /// maximum level.
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(LevelFilter::TRACE)
     }
@@ -127,8 +132,8 @@ impl Repeats {
         let mut lines = self.lines();
         let interleaved = lines.last.get(metadata.target()) != Some(&key);
         let Some(line) = lines.known.get_mut(&key).filter(|line| now < line.since + WINDOW) else {
-            // Refusals have few distinct lines and anyone can cause them, so they are tracked even in a full
-            // table.
+            // Lines about refused connections are tracked even in a full table: anyone can cause them, and
+            // there are few distinct ones.
             if lines.known.len() < LINES_MAX
                 || metadata.name() == REFUSAL_EVENT
                 || lines.known.contains_key(&key)
@@ -152,7 +157,8 @@ impl Repeats {
         false
     }
 
-    /// Writes the summaries of lines whose window has ended. At shutdown, `all` includes the others.
+    /// Logs how often each line was suppressed, for the lines whose window has ended. With `all`, as at
+    /// shutdown, it does so for every line.
     pub fn write_summaries(&self, all: bool) {
         let expired = {
             let mut lines = self.lines();
@@ -190,7 +196,9 @@ impl Repeats {
 struct LineVisitor {
     hash: DefaultHasher,
     text: String,
+    /// Whether numeric fields count towards the line's hash.
     numbers_distinguish: bool,
+    /// Whether the line is a [`REFUSAL_EVENT`].
     is_refusal: bool,
 }
 
@@ -204,6 +212,7 @@ impl LineVisitor {
         }
     }
 
+    /// Appends a field to the line's text. The field also enters the hash if it `distinguishes` lines.
     fn add(&mut self, field: &Field, value: &dyn std::fmt::Display, distinguishes: bool) {
         let from = self.text.len();
         // Writing to a String does not fail.

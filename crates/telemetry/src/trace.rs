@@ -4,9 +4,9 @@
 //! `telemetry.sampling` decides. An untraced request creates no spans: [`request`] and [`child`] return a
 //! disabled one. Spans never carry descriptor values.
 //!
-//! A lease that a traced request waits for joins its trace, across regions. The bucket's demand carries a
-//! [`SpanLink`] to the lease loop, and `traceparent` carries it to the leader. The replicated log holds no
-//! trace context.
+//! If a traced request waits for a lease, the work of getting that lease joins its trace, across regions. A
+//! [`SpanLink`] travels with the bucket's demand to the task that requests leases, and a `traceparent` header
+//! from there to the Raft leader. The replicated log holds no trace context.
 
 use http::HeaderMap;
 use opentelemetry::Context;
@@ -28,12 +28,12 @@ pub const PARENT_HEADER: &str = "traceparent";
 const STATE_HEADER: &str = "tracestate";
 /// A longer `tracestate` is dropped. Section 3.3.1.5 asks for at least 512 characters.
 const STATE_BYTES_MAX: usize = 512;
-/// The most traces that one batched step joins.
+/// The most traces that the span of one batched step is linked to.
 pub const CAUSES_MAX: usize = 8;
 
 /// The value of [`SAMPLING_PPM`] while tracing is disabled.
 const OFF: u32 = u32::MAX;
-/// The sampling rate that traces every request.
+/// The sampling rate, in parts per million, that traces every request.
 const ALL_PPM: u32 = 1_000_000;
 
 /// The sampling rate for requests that carry no trace context, or [`OFF`].
@@ -76,7 +76,7 @@ pub fn request(headers: &HeaderMap, make: impl FnOnce() -> Span) -> Span {
     }
 }
 
-/// The span of a peer's call. Calls `make` only if the peer traces the call.
+/// The span of a call from another region. Calls `make` only if that region traces the call.
 pub fn from_peer(headers: &HeaderMap, make: impl FnOnce() -> Span) -> Span {
     if !is_enabled() {
         return Span::none();
@@ -92,8 +92,9 @@ pub fn child(make: impl FnOnce() -> Span) -> Span {
     if is_traced() { make() } else { Span::none() }
 }
 
-/// The span of a step that serves several requests at once: a child of the first of their spans (`causes`),
-/// linked to the others. Without any, the sampling rate decides.
+/// The span of a step that serves several requests at once. `causes` are those requests' spans: the new span
+/// is a child of the first, and is linked to the others. If there are none, the sampling rate decides whether
+/// to trace.
 pub fn caused_by_all(causes: &[SpanLink], make: impl FnOnce() -> Span) -> Span {
     let sampling = SAMPLING_PPM.load(Ordering::Relaxed);
     if sampling == OFF {
@@ -173,10 +174,10 @@ fn parse_traceparent(value: &str) -> Option<SpanContext> {
     Some(context.span().span_context().clone()).filter(SpanContext::is_valid)
 }
 
-/// Checks for four fixed-width fields in lower-case hex. Only versions after 00 may have more (section
-/// 3.2.2).
+/// Whether a `traceparent` value has four fixed-width fields in lower-case hex. Only versions after 00 may
+/// have more fields (W3C Trace Context, section 3.2.2).
 ///
-/// The propagator alone would also accept short fields, signs and a trailing dash.
+/// OpenTelemetry's propagator alone would also accept short fields, signs and a trailing dash.
 fn has_valid_syntax(value: &str) -> bool {
     let is_hex = |field: &str| field.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     let mut fields = value.split('-');

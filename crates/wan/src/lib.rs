@@ -1,8 +1,9 @@
 //! Emulates a wide-area link on one machine: a TCP proxy with delay, jitter, bandwidth limits, partitions and
 //! resets.
 //!
-//! `quorate dev --wan-rtt`, the tests and `quorate-chaos` put one in front of each peer listener. Like TCP,
-//! it never loses or reorders bytes. Data in flight during a partition arrives after the link heals.
+//! `quorate dev --wan-rtt`, the tests and `quorate-chaos` put such a proxy in front of each port on which
+//! regions talk to each other. Like TCP, the proxy never loses or reorders bytes. Data in flight during a
+//! partition arrives after the link heals.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -53,6 +54,7 @@ struct LinkState {
     refuses: bool,
 }
 
+/// The emulated network conditions of one direction of the link.
 #[derive(Clone, Copy, Debug, Default)]
 struct Conditions {
     delay: Duration,
@@ -176,7 +178,7 @@ impl Link {
         self.state.send_modify(|state| state.conditions_mut(direction).partitioned = true);
     }
 
-    /// Ends a partition and delivers the held data.
+    /// Ends a partition, and delivers the data that was in flight during it.
     pub fn heal(&self) {
         self.heal_one_way(Direction::ToTarget);
         self.heal_one_way(Direction::FromTarget);
@@ -258,7 +260,7 @@ async fn connect(state: &mut watch::Receiver<LinkState>) -> Option<TcpStream> {
     tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await.ok()?.ok()
 }
 
-/// Takes one round trip, which emulates the TCP handshake over the link.
+/// Waits for one round trip over the link, to emulate the TCP handshake.
 async fn handshake(state: &mut watch::Receiver<LinkState>) {
     for direction in [Direction::ToTarget, Direction::FromTarget] {
         let due = Instant::now() + delay(state.borrow().conditions(direction));

@@ -1,4 +1,5 @@
-//! Accepts a server whose own certificate is listed among the trusted authorities, as OpenSSL and Go do.
+//! A certificate verifier that also accepts a server whose own certificate is *listed* in the CA file, as
+//! OpenSSL and Go do.
 //!
 //! `openssl req -x509` marks a self-signed certificate as an authority, and webpki refuses an authority's
 //! certificate when a server presents it.
@@ -16,7 +17,8 @@ use std::sync::Arc;
 pub(super) struct ListedOrIssued {
     listed: Vec<CertificateDer<'static>>,
     issued: Arc<WebPkiServerVerifier>,
-    /// Whether a listed certificate must also have the name that was dialled. An issued one always must.
+    /// Whether a listed certificate must also be valid for the host name that was dialled. A certificate that
+    /// an authority has issued always must.
     checks_listed_name: bool,
 }
 
@@ -33,7 +35,8 @@ impl ListedOrIssued {
         })
     }
 
-    /// Accepts a listed certificate under any name. Only the owner of its key can present it.
+    /// Accepts a listed certificate under any host name. That is safe because only the owner of its private
+    /// key can present it.
     pub(super) fn under_any_name(self) -> Self {
         Self { checks_listed_name: false, ..self }
     }

@@ -1,5 +1,10 @@
-//! Authorizes requests to the admin listener. If there is a token, changes need it, and so do reads that may
-//! name a tenant. Without one, changes need a local origin. Reads must name a known host.
+//! Authorizes requests to the admin listener.
+//!
+//! If an admin token is configured, changes need that bearer token, and so do reads that may reveal a
+//! tenant's name. Otherwise only clients on this machine may make changes. Against DNS rebinding, the `Host`
+//! header must name a known host.
+//!
+//! The *back office* is the operator's billing or support system. It has a second token with fewer rights.
 
 use crate::callers::bearer;
 use crate::problem::Problem;
@@ -14,25 +19,32 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// Authorizes requests. Clones share one token, which can be replaced at run time.
+/// The rules that authorize admin requests. Clones share their bearer tokens, which can be replaced at run
+/// time.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
+    /// The admin token, which allows everything.
     token: Arc<ArcSwapOption<Secret>>,
+    /// The back office's token, which allows only reading, and changing customers.
     back_office: Arc<ArcSwapOption<Secret>>,
+    /// The extra host names that the `Host` header may have (`admin_hosts`).
     hosts: Arc<BTreeSet<Arc<str>>>,
+    /// The request attributes whose values are secret, and are shown only as hashes.
     redacted_keys: Arc<BTreeSet<Arc<str>>>,
     has_tls: bool,
+    /// Whether even the paths that name no tenant, such as `/metrics`, need a token.
     reads_need_token: bool,
 }
 
 impl Access {
-    /// Requires this bearer token. Without one, only clients on this machine may make changes.
+    /// Creates rules that require this admin token. Without a token, only clients on this machine may make
+    /// changes.
     #[must_use]
     pub fn new(token: Option<Secret>) -> Self {
         Self { token: Arc::new(ArcSwapOption::from_pointee(token)), ..Self::default() }
     }
 
-    /// The access rules that a region file configures.
+    /// The access rules from the daemon's configuration file.
     #[must_use]
     pub fn of(config: &Config) -> Self {
         Self {
@@ -44,8 +56,9 @@ impl Access {
         }
     }
 
-    /// Checks that the client may look a bucket up by the keys that `is_asked` selects. An open lookup would
-    /// let anyone confirm a guess of a redacted value.
+    /// Checks that the client may look a bucket up by attribute values. `is_asked` says whether the lookup
+    /// uses a key. A redacted (secret) key needs admin rights, since anyone could otherwise confirm a guess
+    /// of its value.
     pub(super) fn check_lookup(
         &self,
         peer: IpAddr,
@@ -62,8 +75,9 @@ impl Access {
         })
     }
 
-    /// Whether the request's host rules out DNS rebinding. Under TLS, the browser checks the name itself.
-    /// Other machines use names that the daemon cannot know, unless `admin_hosts` lists them.
+    /// Whether the `Host` header is safe from DNS rebinding. Without `admin_hosts`, only plain HTTP from this
+    /// machine is checked: under TLS the browser checks the name itself, and other machines use names that
+    /// the daemon cannot know.
     fn allows_host(&self, peer: IpAddr, headers: &HeaderMap) -> bool {
         let is_checked = !self.hosts.is_empty() || !self.has_tls && peer.to_canonical().is_loopback();
         !is_checked
@@ -71,7 +85,7 @@ impl Access {
             || self.check_back_office(peer, headers).is_ok()
     }
 
-    /// Replaces the token.
+    /// Replaces the admin token.
     pub fn set(&self, token: Secret) {
         self.token.store(Some(Arc::new(token)));
     }
@@ -81,6 +95,7 @@ impl Access {
         self.back_office.store(token.map(Arc::new));
     }
 
+    /// Whether the request carries the back office's token.
     pub(super) fn is_back_office(&self, headers: &HeaderMap) -> bool {
         let token = self.back_office.load();
         token
@@ -131,7 +146,8 @@ impl Access {
     }
 }
 
-/// Refuses requests for a foreign host. Probes are exempt, because load balancers send any name.
+/// Middleware that refuses requests with an unknown `Host`. Health probes are exempt, because load balancers
+/// send any name.
 pub(super) async fn check_host(
     State(access): State<Access>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -142,8 +158,8 @@ pub(super) async fn check_host(
     if let Some(Ok(host)) = request.uri().authority().map(|host| HeaderValue::from_str(host.as_str())) {
         request.headers_mut().entry(header::HOST).or_insert(host);
     }
-    // A local agent may scrape under the machine's public name. Unlike a browser, it sends no
-    // `Accept-Language`.
+    // A local metrics agent may scrape under the machine's public name. Unlike a browser, such an agent sends
+    // no `Accept-Language`.
     let is_scrape =
         request.uri().path() == "/metrics" && !request.headers().contains_key(header::ACCEPT_LANGUAGE);
     if matches!(request.uri().path(), "/healthz" | "/readyz")
@@ -157,11 +173,11 @@ pub(super) async fn check_host(
     Err(Problem::new(StatusCode::FORBIDDEN, detail))
 }
 
-/// The paths that name no tenant. Reading them needs a token only with `admin_reads_need_token`.
+/// The paths whose responses name no tenant. Reading them needs a token only with `admin_reads_need_token`.
 const ANONYMOUS: [&str; 5] = ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
 
-/// Authorizes reads. If there is a token, every path needs it except the anonymous ones, probes and the
-/// console's static files.
+/// Middleware that authorizes reads. If an admin token is configured, every path needs a token except the
+/// [`ANONYMOUS`] paths, health probes and the console's static files.
 pub(super) async fn check_reading(
     State(access): State<Access>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

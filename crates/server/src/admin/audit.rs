@@ -1,4 +1,5 @@
-//! `/v1/audit`: the buckets whose books do not balance.
+//! `GET /v1/audit`: lists the buckets whose remaining tokens differ from their limit minus their recorded
+//! usage.
 
 use super::customers::{
     BackOffice, Parameters, page_size, parameter, query_problem, refuse_unknown_parameters,
@@ -8,12 +9,13 @@ use crate::state::AuditPage;
 use axum::Json;
 use axum::extract::{Query, State};
 
-/// Asks for one page of the audit.
+/// The query parameters of `GET /v1/audit`, which select one page of buckets to check.
 #[derive(Clone, Debug)]
 pub struct AuditQuery {
     pub policy: Option<String>,
-    /// As in a [`UsageQuery`](super::UsageQuery).
+    /// Checks only this customer's buckets. The name is matched as in a [`UsageQuery`](super::UsageQuery).
     pub customer: Option<String>,
+    /// The pagination cursor: the `next` of the previous page.
     pub after: Option<String>,
     /// The most buckets to check.
     pub limit: usize,

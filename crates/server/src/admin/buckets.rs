@@ -1,5 +1,5 @@
 //! `/v1/buckets`: shows a bucket, refills it (`reset`) or sets its remaining tokens (`set`) in every region.
-//! `/v1/pauses` lists the paused buckets.
+//! `/v1/pauses` lists the buckets that callers have blocked for a time with `POST /v1/pause`.
 
 use super::handler::{AdminState, checked_reason, read, reason_schema, refusal, requester};
 use super::source::{BucketError, ResetError, ResetRequest};
@@ -32,6 +32,7 @@ pub(super) struct Set {
     reason: String,
 }
 
+/// The query string's pairs, such as `tenant=42`, which pick one of a policy's buckets.
 type QueryValues = Query<Vec<(String, String)>>;
 
 pub(super) async fn show(
@@ -52,8 +53,8 @@ pub(super) async fn show_by_id(
     admin.source.bucket_by_id(&policy, &id).await.map(Json).map_err(|error| bucket_problem(&error))
 }
 
-/// Lists the paused buckets. They name accounts that are under attack, so reading them needs the same access
-/// as reading customers.
+/// Lists the paused (temporarily blocked) buckets. The list names accounts that are under attack, so reading
+/// it needs the same access as reading customers.
 pub(super) async fn pauses(State(admin): State<AdminState>) -> Result<Json<PauseList>, Problem> {
     Ok(Json(admin.source.pauses()))
 }
@@ -84,6 +85,8 @@ pub(super) async fn set(
     submit(&admin, requester(&admin.access, peer, &headers), policy, values, Some(left), &reason).await
 }
 
+/// Has the cluster leave `left` tokens in a bucket, or refill it if `left` is `None`. `by` names the
+/// requester.
 async fn submit(
     admin: &AdminState,
     by: String,

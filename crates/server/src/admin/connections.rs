@@ -1,4 +1,5 @@
-//! The admin listener's open connections. A new one displaces the longest idle, so probes always get through.
+//! Limits the admin listener's open connections. At the limit, a new connection closes the one that has been
+//! idle longest, so health probes always get through.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 /// The most concurrent connections.
 pub const CONNECTIONS_MAX: usize = 256;
 
-/// The tasks that serve connections.
+/// The tasks that serve the admin connections, each with its connection's activity.
 #[derive(Default)]
 pub struct OpenConnections(Vec<(AbortHandle, ConnectionUse)>);
 
@@ -21,8 +22,8 @@ impl OpenConnections {
     pub fn add(&mut self, task: AbortHandle, used: ConnectionUse) {
         self.0.retain(|(task, _)| !task.is_finished());
         if self.0.len() >= CONNECTIONS_MAX {
-            // Spare busy connections only while they are few. If stalled requests were always spared, new
-            // connections would displace only each other.
+            // Spare connections with a request in flight only while they are few. If stalled requests were
+            // always spared, new connections would close only each other.
             let spares_busy =
                 self.0.iter().filter(|(_, used)| used.lock().requests > 0).count() < CONNECTIONS_MAX / 2;
             let displaced = self.0.iter().enumerate().min_by_key(|(_, (_, used))| {
@@ -37,12 +38,12 @@ impl OpenConnections {
     }
 }
 
-/// How one connection is used, shared with its requests.
+/// One connection's requests in flight and the time of its last activity. Clones share these values.
 #[derive(Clone)]
 pub struct ConnectionUse(Arc<Mutex<UseCounts>>);
 
 struct UseCounts {
-    /// Requests whose response has not ended.
+    /// The number of requests whose response has not ended.
     requests: usize,
     /// When the connection opened or its last response ended.
     last: Instant,
@@ -58,7 +59,8 @@ impl ConnectionUse {
     }
 }
 
-/// Counts a request until its response has ended, which for events and snapshots takes long.
+/// Middleware that counts a request as in flight until its response body has ended. Event streams and
+/// snapshots stay in flight for long.
 pub async fn count_request(State(used): State<ConnectionUse>, request: Request, next: Next) -> Response {
     used.lock().requests += 1;
     let open = OpenRequest(used);
@@ -69,6 +71,7 @@ pub async fn count_request(State(used): State<ConnectionUse>, request: Request, 
     next.run(request).await.map(|body| Body::new(body.map_err(holds_open)))
 }
 
+/// Counts one request as in flight on its connection, until dropped.
 struct OpenRequest(ConnectionUse);
 
 impl Drop for OpenRequest {

@@ -1,5 +1,5 @@
-//! `/console`: the web console, compiled into the binary. It has no build step and contacts only this
-//! listener.
+//! `/console`: serves the web console's static files, which are compiled into the binary. The console has no
+//! build step, and calls only the admin listener.
 
 use axum::Router;
 use axum::body::Body;
@@ -8,6 +8,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use std::sync::LazyLock;
 
+/// A static file of the console, and the URL path at which it is served.
 struct File {
     path: &'static str,
     content_type: &'static str,
@@ -76,11 +77,12 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     })
 }
 
+/// Serves the `file` that is at `index` in [`FILES`], or 304 if the browser's cached copy is current.
 fn answer(index: usize, file: &'static File, headers: &HeaderMap) -> Response {
     let tag = ETAGS.get(index).map_or("", String::as_str);
     let known = headers.get_all(header::IF_NONE_MATCH).iter();
     let known = known.filter_map(|value| value.to_str().ok());
-    // RFC 9110, section 13.1.2: a list, compared weakly.
+    // `If-None-Match` is a list of ETags, which are compared weakly (RFC 9110, section 13.1.2).
     let mut known = known.flat_map(|list| list.split(',')).map(|t| t.trim().trim_start_matches("W/"));
     let mut response = if known.any(|known| known == tag || known == "*") {
         StatusCode::NOT_MODIFIED.into_response()

@@ -1,5 +1,8 @@
-//! `/v1/customers`. These routes, the search, top-ups, usage and the audit are all that the back office's
-//! token may use.
+//! The `/v1/customers` endpoints, and the router of all other billing endpoints: search, top-ups, usage,
+//! statements and the audit.
+//!
+//! A *customer* is a tenant that is registered with a plan, its own limits or prepaid credit. The *back
+//! office* is the operator's billing or support system. Its token allows changes only through these routes.
 
 use super::access::Access;
 use super::audit::{self, AuditQuery};
@@ -37,14 +40,16 @@ use tokio::sync::Semaphore;
 
 /// The most customers in one request.
 pub const BATCH_MAX: usize = 2_000;
-/// Marks the customers of a request as [rows of a file](Intent::Import).
+/// The header which says that a request's customers are [imported from a file](Intent::Import).
 pub const IMPORT_HEADER: &str = "quorate-import";
+/// The page size of a listing if the query has no `limit`.
 pub(super) const PAGE_DEFAULT: usize = 1_000;
+/// The largest page size that a query's `limit` may ask for.
 pub(super) const PAGE_MAX: usize = 10_000;
-/// How many scans of a whole table may run at once. Each takes a core.
+/// How many scans of all customers or all usage rows may run at once. Each scan occupies a core.
 const SCANS_MAX: usize = 1;
 
-/// The customers and their usage, as a member's admin listener sees them.
+/// The operations on customers and their usage that the daemon implements for these endpoints.
 pub trait CustomerSource: Send + Sync + 'static {
     /// The customer with this name.
     ///
@@ -64,23 +69,25 @@ pub trait CustomerSource: Send + Sync + 'static {
         limit: usize,
     ) -> Result<CustomerPage, ApplyError>;
 
-    /// Asks all regions for their denials, and copies what the search needs.
+    /// Prepares a customer search: asks all regions for their counts of denied requests, and copies the data
+    /// to search.
     fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk>;
 
-    /// Makes all changes or none.
+    /// Applies the `edits` atomically: all of them or none.
     fn edit(
         &self,
         edits: Vec<CustomerEdit>,
         options: WriteOptions,
     ) -> BoxFuture<'_, Result<CustomersChanged, CustomerError>>;
 
-    /// Removes those of the names that are registered, all or none.
+    /// Removes the named customers atomically. Names that are not registered are ignored.
     fn remove(&self, request: RemovalRequest) -> BoxFuture<'_, Result<CustomersRemoved, ApplyError>>;
 
+    /// Adds tokens to a customer's quota or prepaid credit, or takes earlier top-ups back.
     fn top_up(&self, request: TopUpRequest) -> BoxFuture<'_, Result<ToppedUp, ResetError>>;
 
-    /// Ends the customer's running calendar windows and anchors new ones now. Idempotent by `id`: returns
-    /// whether that id was used before.
+    /// Ends the customer's current quota windows, and starts its billing period anew from now. The call is
+    /// idempotent by `id`, and returns whether that id was used before.
     fn restart<'a>(
         &'a self,
         name: &'a str,
@@ -88,34 +95,35 @@ pub trait CustomerSource: Send + Sync + 'static {
         options: WriteOptions,
     ) -> BoxFuture<'a, Result<bool, ApplyError>>;
 
-    /// Removes a name and its notes from all that the cluster keeps.
+    /// Erases a customer's name, and the notes about it, from all data that the cluster keeps.
     fn erase(&self, request: EraseRequest) -> BoxFuture<'_, Result<CustomerErased, ApplyError>>;
 
-    /// The balances and denials of a name, which need not be registered, from all regions. An open `range`
-    /// means the last hour.
+    /// A tenant's balances and denied requests, gathered from all regions. The tenant need not be a
+    /// registered customer. A `range` without bounds means the last hour.
     fn activity<'a>(
         &'a self,
         name: &'a str,
         range: TimeRange,
     ) -> BoxFuture<'a, Result<CustomerActivity, ApplyError>>;
 
-    /// A copy of the usage that the query selects.
+    /// A snapshot of the usage rows that the query selects.
     ///
     /// # Errors
     /// The query names something that has no usage.
     fn usage(&self, query: UsageQuery) -> Result<Box<dyn UsageScan>, ApplyError>;
 
-    /// A copy of the statements of credit that the query selects.
+    /// A snapshot of the monthly statements of prepaid credit that the query selects.
     ///
     /// # Errors
     /// The query names a customer or policy that has no statements.
     fn statements(&self, query: super::StatementQuery) -> Result<super::StatementScan, ApplyError>;
 
-    /// Checks the books of one page of buckets, in the pool and in all regions' stores.
+    /// Checks, for one page of buckets, that the tokens left in the pool and in all regions equal the limit
+    /// minus the recorded usage.
     fn audit(&self, query: AuditQuery) -> BoxFuture<'_, Result<AuditPage, ApplyError>>;
 }
 
-/// The parameters `from` and `to`.
+/// The time range of the query parameters `from` and `to`. Either bound may be absent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TimeRange {
     pub from: Option<Micros>,
@@ -152,11 +160,12 @@ pub struct CustomerEdit {
     pub expected: Expected,
 }
 
+/// What a [`CustomerEdit`] does to its customer.
 #[derive(Clone, Debug)]
 pub enum EditAction {
-    /// Sets these fields.
+    /// Sets the customer's fields from this JSON object.
     Set(Value, Intent),
-    /// Cancels the scheduled change with this id, if it is still there.
+    /// Cancels the customer's scheduled (future) change with this id, if that change is still pending.
     Cancel(u64),
     Remove,
 }
@@ -164,14 +173,18 @@ pub enum EditAction {
 /// The precondition of a change: the state that the customer must be in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
+    /// The customer may or may not exist.
     Any,
+    /// The customer must exist, with any revision.
     Present,
     /// The customer must have this revision. An unknown customer has revision 0.
     Revision(u64),
 }
 
+/// The options that every change of customers has: its audit trail, and whether it is a dry run.
 #[derive(Clone, Debug)]
 pub struct WriteOptions {
+    /// The requester, for the audit trail.
     pub by: String,
     pub reason: String,
     pub dry_run: bool,
@@ -180,22 +193,24 @@ pub struct WriteOptions {
 /// Why customers were not changed.
 #[derive(Debug)]
 pub enum CustomerError {
-    /// Each error, with the index of its edit.
+    /// The invalid fields, each with the index of its edit in the request.
     Invalid(Vec<(usize, FieldError)>),
-    /// The customer has this revision, and not the expected one.
+    /// The precondition failed: the customer has this revision, and not the expected one.
     Changed(u64),
     Apply(ApplyError),
 }
 
+/// A request to add tokens to a customer's quota or prepaid credit.
 #[derive(Clone, Debug)]
 pub struct TopUpRequest {
     pub policy: String,
-    /// The descriptor's entries.
+    /// The keys and values that pick the policy's bucket, such as `customer=acme`.
     pub values: Vec<(String, String)>,
     /// The tokens to add. A negative amount takes top-ups back.
     pub amount: i64,
+    /// The idempotency key, such as an invoice number.
     pub id: String,
-    /// When the top-up expires, in cluster time.
+    /// When the unspent part of the top-up expires, by the wall-clock time that the regions agree on.
     pub expires: Option<Micros>,
     pub by: String,
     pub reason: String,
@@ -208,6 +223,7 @@ pub(super) struct Batch {
     customers: Vec<Value>,
 }
 
+/// Makes `name` required in the JSON Schema of each customer in a batch.
 fn require_names(customers: &mut schemars::Schema) {
     let named = serde_json::json!({ "required": ["name"], "properties": { "name": Fields::name_schema() } });
     if let Some(items) = customers.get_mut("items") {
@@ -215,14 +231,16 @@ fn require_names(customers: &mut schemars::Schema) {
     }
 }
 
-/// The state of the handlers that the back office's token may use.
+/// The state that the billing endpoints' handlers share.
 #[derive(Clone)]
 pub(super) struct BackOffice {
     pub source: Arc<dyn CustomerSource>,
     pub access: Access,
+    /// Limits the concurrent table scans to [`SCANS_MAX`].
     scans: Arc<Semaphore>,
 }
 
+/// The query string, as pairs of name and value.
 pub(super) type Parameters = Query<Vec<(String, String)>>;
 
 /// A member's routes for customers, usage, statements and the audit, to pass to [`router`](super::router).
@@ -245,7 +263,8 @@ pub fn routes(source: Arc<dyn CustomerSource>, access: Access) -> Router {
 }
 
 impl BackOffice {
-    /// Runs a scan of a table on a blocking thread, because the async runtime also runs the lease loop.
+    /// Runs a scan of all customers or usage rows on a blocking thread. On the async runtime, the scan would
+    /// delay the task that renews the region's leases.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         scan: impl FnOnce() -> T + Send + 'static,
@@ -257,6 +276,7 @@ impl BackOffice {
         })
     }
 
+    /// Checks that the client may change customers, and reads the query parameters `dry_run` and `reason`.
     pub(super) fn write_options(
         &self,
         peer: SocketAddr,
@@ -272,7 +292,8 @@ impl BackOffice {
         Ok(WriteOptions { by, reason, dry_run: flag(&flags, "dry_run")? })
     }
 
-    /// Like [`Self::write_options`], with the parameter `max_at_stake`.
+    /// Like [`Self::write_options`], and also returns the parameter `max_at_stake`: the most tokens of
+    /// customers' money that the change may affect.
     pub(super) fn options_with_stake(
         &self,
         peer: SocketAddr,
@@ -287,6 +308,7 @@ impl BackOffice {
     }
 }
 
+/// The last value of the query parameter `name`.
 pub(super) fn parameter<'q>(query: &'q [(String, String)], name: &str) -> Option<&'q str> {
     query.iter().rfind(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
@@ -306,8 +328,8 @@ pub(super) fn page_size(query: &[(String, String)]) -> Result<usize, Problem> {
     })
 }
 
-/// Converts an error of a query to a response. Unlike in [`refusal`], the validation errors become the
-/// message itself.
+/// Converts the error of a read to an error response. Unlike [`refusal`], it joins the validation errors into
+/// the message, and does not list them separately.
 pub(super) fn query_problem(error: &ApplyError) -> Problem {
     if let ApplyError::Invalid(faults) = error { bad_request(faults.join("; ")) } else { refusal(error) }
 }
@@ -357,10 +379,12 @@ pub(super) fn check_name(name: &str) -> Result<(), Problem> {
     Ok(())
 }
 
+/// A response with the customer as JSON, and its revision as the `ETag`.
 pub(super) fn with_etag(customer: CustomerState) -> Response {
     ([(header::ETAG, format!("\"{}\"", customer.revision))], Json(customer)).into_response()
 }
 
+/// `PUT`, `PATCH` and `DELETE /v1/customers/{name}`.
 async fn change(
     State(back_office): State<BackOffice>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -384,7 +408,7 @@ async fn change(
     let edit = CustomerEdit { name: name.clone(), action, expected };
     let changed =
         back_office.source.edit(vec![edit], options).await.map_err(|error| problem(error, |_| "#".into()))?;
-    // A region that lags behind the log cannot show the customer yet.
+    // If this region has not applied the change from the Raft log yet, it cannot show the customer.
     let shown =
         back_office.source.customer(&name).ok().filter(|_| !changed.dry_run && method != Method::DELETE);
     Ok(shown.map_or_else(|| Json(changed).into_response(), with_etag))
@@ -409,6 +433,7 @@ async fn change_many(
     changed.map(Json).map_err(|error| problem(error, |index| format!("#/customers/{index}")))
 }
 
+/// Refuses a list of more than [`BATCH_MAX`] customers. `pointer` is the list's JSON pointer in the body.
 pub(super) fn check_batch(pointer: &str, size: usize) -> Result<(), Problem> {
     if size > BATCH_MAX {
         return Err(Problem::at(pointer, format!("has {size}; send at most {BATCH_MAX} at a time")));
@@ -432,7 +457,8 @@ async fn cancel(
     changed.await.map(Json).map_err(|error| problem(error, |_| "#".into()))
 }
 
-/// Converts `error` to a response. `pointer` gives the JSON pointer to the edit with an index.
+/// Converts `error` to a response. `pointer` maps the index of an edit to its JSON pointer in the request
+/// body.
 fn problem(error: CustomerError, pointer: impl Fn(usize) -> String) -> Problem {
     let faults = match error {
         CustomerError::Invalid(faults) => faults,

@@ -1,4 +1,5 @@
-//! `/v1/denials`: who was limited and why, and whom a shadow policy would have denied.
+//! `GET /v1/denials`: lists the buckets whose requests were denied, and why. It includes the requests that a
+//! shadow policy (one that only observes) would have denied.
 
 use super::buckets::bucket_problem;
 use super::customers::{Parameters, TimeRange, parameter, refuse_unknown_parameters};
@@ -11,14 +12,16 @@ use axum::http::HeaderMap;
 use quorate_quota::matching::ENTRIES_MAX;
 use std::net::SocketAddr;
 
+/// The most buckets in a response if the query has no `limit`.
 pub(super) const ROWS_DEFAULT: usize = 100;
 
+/// The query parameters of `GET /v1/denials`.
 #[derive(Clone, Debug)]
 pub struct DenialQuery {
     pub policy: Option<String>,
     /// A bucket's id in hex.
     pub bucket: Option<String>,
-    /// Selects the buckets that have all of these, each given as a value or as `key=value`.
+    /// Selects the buckets that have all of these attribute values. Each is a bare value or `key=value`.
     pub tenants: Vec<String>,
     pub range: TimeRange,
     pub limit: usize,

@@ -1,4 +1,4 @@
-//! `POST /v1/customers/{name}/erase`.
+//! `POST /v1/customers/{name}/erase`: deletes a customer's name from all data that the cluster keeps.
 
 use super::customers::{BackOffice, Parameters, WriteOptions, check_name};
 use super::handler::refusal;
@@ -11,10 +11,12 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use std::net::SocketAddr;
 
+/// A request to erase one customer's name.
 #[derive(Clone, Debug)]
 pub struct EraseRequest {
     pub name: String,
-    /// The most tokens that the erasure may [put at stake](crate::state::MoneyState::exceed).
+    /// The erasure is refused if it would [affect](crate::state::MoneyState::exceed) more than this many
+    /// tokens of the customer's credit or unbilled usage.
     pub max_at_stake: u64,
     pub options: WriteOptions,
 }

@@ -1,4 +1,5 @@
-//! `/v1/events`: server-sent events.
+//! `GET /v1/events`: streams the daemon's state and its operational events to the console, as server-sent
+//! events.
 
 use super::handler::AdminState;
 use crate::problem::Problem;
@@ -13,8 +14,9 @@ use std::convert::Infallible;
 use std::future::ready;
 use std::net::SocketAddr;
 
-/// The document that the feed publishes: the state without counters, local buckets, events and history.
-/// Events are separate messages, and the rest is in `/v1/state`.
+/// The JSON document that `/v1/events` streams: the daemon's state without its request counters, this
+/// region's buckets, the events and the traffic history. Events are sent as separate messages, and clients
+/// fetch the rest from `/v1/state`.
 #[must_use]
 pub fn document(state: &DaemonState) -> Value {
     let mut document = serde_json::to_value(state).unwrap_or_default();
@@ -50,7 +52,7 @@ pub(super) async fn stream(
         // Otherwise nginx buffers events until it has a full page.
         (header::HeaderName::from_static("x-accel-buffering"), "no"),
     ];
-    // A stream must not outlive its token.
+    // End the stream once the client's token is no longer valid.
     let stream = stream.take_while(move |_| ready(admin.access.check_read(peer.ip(), &headers).is_ok()));
     let body = Body::from_stream(stream.map(Ok::<Bytes, Infallible>));
     Ok((fields, body).into_response())

@@ -1,4 +1,7 @@
-//! `/v1/fail-open`: an operator's orders to one region, which need no quorum.
+//! `/v1/fail-open`: shows, begins and ends fail-open orders.
+//!
+//! An *order* is an operator's instruction to one region: while cut off from the other regions, it admits
+//! requests beyond its own part of a limit. Giving an order needs no Raft quorum.
 
 use super::access::Access;
 use super::handler::{bad_request, checked_reason, read, reason_schema, refusal, requester};
@@ -18,16 +21,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest duration of an order, so that a forgotten one ends.
+/// The longest duration of a fail-open order, so that a forgotten order ends by itself.
 pub const FAIL_OPEN_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// The daemon behind these routes.
+/// The operations on fail-open orders that the daemon implements for these routes.
 pub trait FailOpenSource: Send + Sync + 'static {
     fn fail_open_state(&self) -> FailOpenState;
 
+    /// Begins or ends a fail-open order, and returns the orders that are then in force.
     fn order(&self, request: FailOpenRequest) -> BoxFuture<'_, Result<FailOpenState, ApplyError>>;
 }
 
+/// A request to begin or end a fail-open order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailOpenRequest {
     /// The policy that the order is for. `None` means all policies.
@@ -67,6 +72,7 @@ fn optional_reason_schema(generator: &mut schemars::SchemaGenerator) -> schemars
     schema
 }
 
+/// The axum state of the fail-open handlers.
 type Daemon = State<(Arc<dyn FailOpenSource>, Access)>;
 
 /// A member's routes for fail-open orders, to pass to [`router`](super::router).

@@ -15,28 +15,32 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// The most concurrent readers.
 pub const STREAMS_MAX: usize = 32;
-/// The size of the ring, from which reconnecting readers catch up.
+/// The most messages in the ring buffer, from which reconnecting readers catch up.
 const MESSAGES_MAX: usize = 256;
 /// An idle stream sends a comment this often, so that the reader and proxies keep the connection open.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The reconnection delay that readers are told to use.
 const RETRY_MS: u64 = 2_000;
 
-/// A JSON document and the stream of its changes.
+/// The daemon's state as a JSON document, and the stream of its changes for the readers of `/v1/events`.
 #[derive(Debug)]
 pub struct Feed {
     ring: Mutex<Ring>,
     /// The number of the newest message; `None` once the feed is closed.
     latest: watch::Sender<Option<u64>>,
+    /// One permit for each open stream, up to [`STREAMS_MAX`].
     slots: Arc<Semaphore>,
 }
 
+/// The current document, and a ring buffer of the newest messages.
 #[derive(Debug)]
 struct Ring {
-    /// Random per start of the daemon, because message numbers restart with it.
+    /// A random prefix of the message ids. It differs for each start of the daemon, because message numbers
+    /// then restart.
     incarnation: u64,
+    /// The number of the newest message.
     last: u64,
-    /// The newest messages, without gaps.
+    /// The newest messages with their consecutive numbers, oldest first.
     messages: VecDeque<(u64, Bytes)>,
     document: Value,
 }
@@ -122,7 +126,8 @@ impl Ring {
         format!("{:016x}-{number}", self.incarnation)
     }
 
-    /// The number of the message after `id`, if a reader can resume there without a gap.
+    /// The number of the message that follows the one with this `id`. `None` if the id is unknown, or a
+    /// reader that resumed there would miss a message.
     fn after(&self, id: &str) -> Option<u64> {
         let (incarnation, number) = id.split_once('-')?;
         let number: u64 = number.parse().ok()?;
@@ -139,6 +144,7 @@ struct Reader {
     /// The number of the next message; `None` if the reader needs the whole document.
     next: Option<u64>,
     latest: watch::Receiver<Option<u64>>,
+    /// Whether the stream's opening `retry:` line has been sent.
     begun: bool,
     _slot: OwnedSemaphorePermit,
 }
@@ -162,6 +168,8 @@ impl Reader {
         }
     }
 
+    /// Appends to `bytes` the messages that the reader has not seen, or the whole document if some of them
+    /// are gone.
     fn catch_up(&mut self, bytes: &mut Vec<u8>) {
         let ring = self.feed.ring();
         let first = ring.messages.front().map_or(ring.last.saturating_add(1), |(number, _)| *number);
@@ -181,7 +189,8 @@ fn message(name: &str, id: &str, data: &Value) -> Bytes {
     format!("event: {name}\nid: {id}\ndata: {data}\n\n").into()
 }
 
-/// The merge patch (RFC 7396) from one document to another, or `None` if they are equal. Null equals absent.
+/// The JSON merge patch (RFC 7396) from one document to another, or `None` if they are equal. A null field
+/// counts as an absent one.
 fn merge_patch(from: &Value, to: &Value) -> Option<Value> {
     let (Value::Object(from), Value::Object(to)) = (from, to) else {
         return (from != to).then(|| to.clone());

@@ -11,10 +11,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// The header in which a client names its user. The daemon records the name, but cannot verify it.
+/// The header in which a client names the person behind a change. The daemon records the name, but cannot
+/// verify it.
 pub const OPERATOR_HEADER: &str = "quorate-operator";
+/// The name in [`OPERATOR_HEADER`] is cut to this many characters.
 const OPERATOR_CHARS_MAX: usize = 100;
-/// The longest reason, in bytes.
+/// The longest reason that an operator may give for a change, in bytes.
 pub const REASON_MAX: usize = 400;
 
 #[derive(Clone)]
@@ -51,7 +53,7 @@ pub fn checked_reason(reason: &str) -> Result<String, Problem> {
 /// The JSON Schema of a field that must pass [`checked_reason`].
 pub fn reason_schema(_: &mut SchemaGenerator) -> Schema {
     let description = "Why, for the audit trail. Its length counts in bytes.";
-    // U+0085 is white space, but not to a schema's `\s`.
+    // Rust trims U+0085 as white space, but `\s` in a JSON Schema pattern does not match it.
     let pattern = r"[^\s\u0085]";
     json_schema!({ "type": "string", "pattern": pattern, "maxLength": REASON_MAX, "description": description })
 }
@@ -60,7 +62,7 @@ fn one_line(text: &str) -> impl Iterator<Item = char> {
     text.trim().chars().map(|c| if c.is_control() { ' ' } else { c })
 }
 
-/// Converts the error of a change to a response with the fitting status.
+/// Converts the error of a failed change to an error response with the matching HTTP status.
 pub fn refusal(error: &ApplyError) -> Problem {
     let status = match error {
         ApplyError::Invalid(_) => StatusCode::BAD_REQUEST,
@@ -80,8 +82,8 @@ pub fn refusal(error: &ApplyError) -> Problem {
     }
 }
 
-/// Parses the version in `If-Match` (RFC 9110, section 13.1.1). `read` is the path whose `ETag` has the
-/// version. Returns `None` if the header is absent or `*`.
+/// Parses the version in `If-Match` (RFC 9110, section 13.1.1). Returns `None` if the header is absent or
+/// `*`. `read` is the path that the error message tells the client to get the `ETag` from.
 pub fn expected_version(headers: &HeaderMap, read: &str) -> Result<Option<u64>, Problem> {
     let Some(value) = headers.get(header::IF_MATCH) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim();
@@ -93,7 +95,8 @@ pub fn expected_version(headers: &HeaderMap, read: &str) -> Result<Option<u64>, 
     digits.parse().map(Some).map_err(invalid)
 }
 
-/// Parses the parameter `max_at_stake`, which is 0 by default.
+/// Parses the parameter `max_at_stake`: the most tokens of customers' money that a change may affect. It is 0
+/// by default, and `any` means no bound.
 pub fn max_at_stake(text: Option<&str>) -> Result<u64, Problem> {
     match text.map(str::trim) {
         None => Ok(0),
@@ -108,13 +111,13 @@ pub fn bad_request(detail: String) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, detail)
 }
 
-/// Reads a JSON object, of which `example` shows the form.
+/// Parses the body as a JSON object. The error message shows `example` as a valid body.
 pub fn read<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
     let object = serde_json::from_slice(body).map(|Object(fields)| fields);
     object.map_err(|error| bad_request(format!("the body: {error}; send `{example}`")))
 }
 
-/// Like [`read`], for an object without nested ones. The error points to the field at fault.
+/// Like [`read`], for a flat object. The error has a JSON pointer to the invalid field.
 pub fn read_fields<'a, T: Deserialize<'a>>(body: &'a [u8], example: &str) -> Result<T, Problem> {
     read(body, example).map_err(|problem| {
         match serde_path_to_error::deserialize::<_, Object<T>>(&mut serde_json::Deserializer::from_slice(

@@ -1,5 +1,5 @@
-//! The routes that members and replicas share: health, readiness, metrics, the log filter and the OpenAPI
-//! document.
+//! The admin routes that every kind of daemon serves: health, readiness, metrics, the log filter and the
+//! OpenAPI document.
 
 use super::access::{self, Access};
 use super::source::{HealthSource, MetricsFormat};
@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 type Source = State<Arc<dyn HealthSource>>;
 
-/// Adds the shared routes to those of a member or a replica (`role_routes`), for [`serve`](super::serve).
+/// Builds the router for [`serve`](super::serve): the common routes, the `role_routes` of this kind of
+/// daemon, and the access checks around both.
 pub fn router(source: Arc<dyn HealthSource>, role_routes: Router, access: Access) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
@@ -34,8 +35,9 @@ pub fn router(source: Arc<dyn HealthSource>, role_routes: Router, access: Access
         .layer(from_fn_with_state(access, access::check_host))
 }
 
-/// Answers `/readyz`. With `?serving`, faults that all daemons of a region share do not count. With
-/// `?quorum`, a daemon that can get no leases is not ready. Other parameters are ignored.
+/// Answers `/readyz`. With `?serving`, a daemon that still answers requests counts as ready, even in a fault
+/// of its whole region such as a Redis outage. With `?quorum`, a daemon that can get no leases is not ready.
+/// Other parameters are ignored.
 async fn readyz(State(source): Source, uri: Uri) -> Response {
     let (mut reasons, degraded) = (source.not_ready(), source.degraded());
     if has_flag(&uri, "serving") && source.is_serving() {

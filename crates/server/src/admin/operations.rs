@@ -1,4 +1,5 @@
-//! The OpenAPI document of the admin listener.
+//! Builds the OpenAPI document of the admin listener. Each function describes one group of endpoints, or adds
+//! the parameters that several endpoints share.
 
 use super::buckets::{Reset, Set};
 use super::customers::{Batch, PAGE_DEFAULT, PAGE_MAX};
@@ -72,14 +73,14 @@ pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     document.into_json()
 });
 
-/// The operations with one tag.
+/// Adds operations to the document, all under one OpenAPI tag.
 struct Section<'d> {
     document: &'d mut Document,
     tag: &'static str,
 }
 
 impl Section<'_> {
-    /// Describes an operation that both members and replicas serve.
+    /// Describes an operation that every kind of daemon serves.
     fn shared(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         let is_probe = matches!(request, "GET /healthz" | "GET /readyz");
         self.document
@@ -92,10 +93,12 @@ impl Section<'_> {
             ])
     }
 
+    /// Describes a read that only a region's member (its Raft node) serves.
     fn read(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         self.shared(request, id, summary).fails(&[(421, "This daemon is a replica. Ask its member.")])
     }
 
+    /// Describes a change that only a region's member serves.
     fn change(&mut self, request: &str, id: &str, summary: &str) -> OperationBuilder<'_> {
         self.read(request, id, summary)
             .parameter(("header", "Quorate-Operator"), text(), "Names the person behind the change.")
@@ -169,6 +172,7 @@ fn policies(api: &mut Section<'_>) {
     )));
 }
 
+/// Adds the path parameter `version`, which names a version of the policies.
 fn of_version(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let version = json!({ "type": "integer", "format": "int64", "minimum": 0 });
     operation.parameter(("path", "version"), version, "From the history.").fails(&[INVALID, NO_VERSION])
@@ -225,6 +229,7 @@ fn buckets(api: &mut Section<'_>) {
     .answers::<ToppedUp>(200, "Added, now or earlier.");
 }
 
+/// Adds the parameters that pick one bucket: the policy's name and the values of its keys.
 fn of_bucket(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("path", "policy"), name(), "The policy's name.")
@@ -361,12 +366,14 @@ fn statements(operation: OperationBuilder<'_>) {
         .fails(&[(404, "There is no such customer or policy."), (409, "No such credit has statements.")]);
 }
 
+/// Adds a customer's `name`, and the parameters `from` and `to` that select its denied requests.
 fn with_denials(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     of_customer(operation)
         .parameter(("query", "from"), text(), "Denials since this date or time, in place of the last hour.")
         .parameter(("query", "to"), text(), "Denials before this date or time, in place of the last hour.")
 }
 
+/// Adds the path parameter `name`, which names a customer.
 fn of_customer(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("path", "name"), Fields::name_schema(), "The value of the policies' `customer_key`.")
@@ -411,6 +418,7 @@ fn regions(api: &mut Section<'_>) {
     }
 }
 
+/// Adds the path parameter `region`, and the response of a membership change.
 fn of_region(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     operation
         .parameter(("path", "region"), name(), "The region's name.")
@@ -457,6 +465,7 @@ fn with_reason(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     dry_run(operation).parameter(("query", "reason"), text(), "Why, for the audit trail.")
 }
 
+/// Adds the query parameter `max_at_stake`, along with `reason` and `dry_run`.
 fn with_stake(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let most = json!({ "type": "string", "pattern": "^(any|[0-9]{1,18})$" });
     with_reason(operation).parameter(("query", "max_at_stake"), most, MAX_AT_STAKE)

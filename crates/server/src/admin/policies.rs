@@ -63,7 +63,8 @@ pub(super) async fn rollback(
     apply(&admin, PolicyChange { restores: Some(version), ..change }).await
 }
 
-/// Authorizes a change, and reads everything about it but the policies.
+/// Authorizes a change of the policies, and reads its options from the query and headers. The caller fills in
+/// the new policies.
 fn read_change(
     admin: &AdminState,
     peer: SocketAddr,

@@ -1,4 +1,8 @@
-//! `/v1/withheld`, `/v1/gaps`, `/v1/clock` and `/v1/upgrade`: the decisions that are left to the operator.
+//! The endpoints with which an operator finishes a recovery or an upgrade.
+//!
+//! `/v1/withheld` lists or gives back the tokens that quotas count as spent after a data loss or a change.
+//! `/v1/gaps` closes the periods for which usage may be missing. `/v1/clock` sets the cluster's agreed time
+//! back after wrong clocks. `/v1/upgrade` turns a new release's features on.
 
 use super::handler::{AdminState, checked_reason, flag, read, reason_schema, refusal, requester};
 use super::source::{EndGapsRequest, GiveBackRequest, SetBackRequest};

@@ -1,4 +1,4 @@
-//! `/v1/regions`: lists and changes the cluster's members.
+//! `/v1/regions`: lists the cluster's regions, and changes the Raft membership.
 
 use super::handler::{AdminState, flag, read, refusal};
 use super::source::{ApplyError, RegionAction};
@@ -58,6 +58,7 @@ pub(super) async fn remove(
     step(&admin, region, RegionAction::Remove { presume_dead }).await
 }
 
+/// `POST /v1/regions/{region}/{action}`.
 pub(super) async fn act(
     State(admin): State<AdminState>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -84,6 +85,7 @@ pub(super) async fn act(
     step(&admin, region, action).await
 }
 
+/// Takes the next step of a membership change. The client repeats its request until the step reports `done`.
 async fn step(admin: &AdminState, region: String, action: RegionAction) -> Result<Json<RegionStep>, Problem> {
     let step: Result<RegionStep, ApplyError> = admin.source.change_region(region, action).await;
     step.map(Json).map_err(|error| refusal(&error))

@@ -1,4 +1,5 @@
-//! `POST /v1/customer-removals`: removes many customers, unless that puts too much money at stake.
+//! `POST /v1/customer-removals`: removes many customers at once. The request is refused if it affects more of
+//! their credit, debt or unbilled usage than `max_at_stake` allows.
 
 use super::customers::{BATCH_MAX, BackOffice, Parameters, WriteOptions, check_batch};
 use super::handler::{read, refusal};
@@ -12,10 +13,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use std::net::SocketAddr;
 
+/// A request to remove several customers, all or none.
 #[derive(Clone, Debug)]
 pub struct RemovalRequest {
     pub names: Vec<String>,
-    /// The most tokens that the removal may [put at stake](crate::state::MoneyState::exceed).
+    /// The removal is refused if it would [affect](crate::state::MoneyState::exceed) more than this many
+    /// tokens of the customers' money.
     pub max_at_stake: u64,
     pub options: WriteOptions,
 }

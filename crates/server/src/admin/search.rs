@@ -1,5 +1,5 @@
-//! `/v1/customer-search`: finds customers and free users by a part of their name, or ranks them by usage or
-//! denials.
+//! `GET /v1/customer-search`: finds tenants, whether registered as customers or not, by a part of their name.
+//! It can also rank them by usage or by denied requests.
 
 use super::customers::{
     BackOffice, PAGE_MAX, Parameters, page_size, parameter, query_problem, refuse_unknown_parameters,
@@ -11,29 +11,31 @@ use crate::state::CustomerMatches;
 use axum::Json;
 use axum::extract::{Query, State};
 
+/// The query parameters of `GET /v1/customer-search`.
 #[derive(Clone, Debug)]
 pub struct CustomerSearch {
     /// A part of the name, matched case-insensitively.
     pub name: String,
     pub plan: Option<String>,
     pub order: SearchOrder,
-    /// How many matches the earlier pages had.
+    /// How many matches to skip, because earlier pages have listed them.
     pub skip: usize,
     pub limit: usize,
 }
 
 impl CustomerSearch {
-    /// No page begins after this many matches.
+    /// Pagination ends after this many matches: `skip` must be below it.
     pub const DEPTH_MAX: usize = PAGE_MAX;
 }
 
+/// The sort order of a customer search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchOrder {
-    /// The name that was asked for comes first.
+    /// Sorts by name. An exact match of the searched name comes first.
     Name,
-    /// The largest share of a running quota comes first.
+    /// The customer that has used the largest fraction of a current quota comes first.
     Used,
-    /// The most denied requests in the last 24 hours come first.
+    /// The customer with the most denied requests in the last 24 hours comes first.
     Denied,
 }
 

@@ -1,4 +1,9 @@
-//! The interface between the admin listener and the daemon.
+//! The traits through which the admin listener's handlers call the daemon, with their request and error
+//! types.
+//!
+//! A *member* is a region's main daemon, which is a Raft node. *Cluster time* is the wall-clock time that a
+//! majority of the regions agrees on. A quota *withholds* tokens by counting them as spent when it no longer
+//! knows whether they were, such as after Redis has lost its data.
 
 use super::denials::DenialQuery;
 use super::feed::Feed;
@@ -15,23 +20,23 @@ use futures::stream::{self, BoxStream};
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// What the admin listener of any daemon shows.
+/// The health and metrics that every kind of daemon reports on its admin listener.
 pub trait HealthSource: Send + Sync + 'static {
     /// The reasons why the daemon is not ready; empty if it is ready.
     fn not_ready(&self) -> Vec<String>;
 
-    /// Whether the daemon answers requests as its policies say, if need be by their rules for faults. That
-    /// can be true while it is not ready.
+    /// Whether the daemon answers requests, if only by its policies' fallback rules for outages. That can be
+    /// true while the daemon is not ready.
     fn is_serving(&self) -> bool {
         false
     }
 
-    /// The reasons why the region is degraded, the gravest first.
+    /// The reasons why the region is degraded, the most severe first.
     fn degraded(&self) -> Vec<Degradation> {
         Vec::new()
     }
 
-    /// True if this member votes but serves no callers.
+    /// True if this daemon is a witness: it votes in Raft, but serves no callers.
     fn is_witness(&self) -> bool {
         false
     }
@@ -43,7 +48,8 @@ pub trait HealthSource: Send + Sync + 'static {
     fn metrics(&self, format: MetricsFormat) -> Result<String, std::fmt::Error>;
 }
 
-/// A member as its admin listener sees it.
+/// The reads and changes of the cluster that a member (a region's Raft node) implements for its admin
+/// listener.
 pub trait AdminSource: Send + Sync + 'static {
     /// Everything that the console shows.
     fn state(&self) -> BoxFuture<'_, DaemonState>;
@@ -59,10 +65,10 @@ pub trait AdminSource: Send + Sync + 'static {
         PolicyHistory::default()
     }
 
-    /// One version from the history.
+    /// One past version of the policies.
     ///
     /// # Errors
-    /// The history does not have it.
+    /// The recorded history of the policies does not have this version.
     fn policy_version(&self, version: u64) -> Result<PolicyVersion, ApplyError> {
         Err(ApplyError::NotFound(format!("the history has no version {version}")))
     }
@@ -77,7 +83,8 @@ pub trait AdminSource: Send + Sync + 'static {
         action: RegionAction,
     ) -> BoxFuture<'_, Result<RegionStep, ApplyError>>;
 
-    /// One bucket in every region; `values` are the descriptor's entries.
+    /// The state of one bucket in every region. `values` are the keys and values that pick the bucket, such
+    /// as `tenant=42`.
     fn bucket<'a>(
         &'a self,
         policy: &'a str,
@@ -91,12 +98,12 @@ pub trait AdminSource: Send + Sync + 'static {
         id: &'a str,
     ) -> BoxFuture<'a, Result<BucketView, BucketError>>;
 
-    /// The buckets that are paused.
+    /// The buckets that callers have blocked for a time with `POST /v1/pause`.
     fn pauses(&self) -> PauseList {
         PauseList::default()
     }
 
-    /// The denials of all regions, by bucket.
+    /// The denied requests of all regions that the query selects, counted by bucket.
     fn denials(&self, _: DenialQuery) -> BoxFuture<'_, Result<DenialReport, BucketError>> {
         Box::pin(async { Ok(DenialReport::default()) })
     }
@@ -104,31 +111,34 @@ pub trait AdminSource: Send + Sync + 'static {
     /// The feed behind `/v1/events`.
     fn feed(&self) -> Arc<Feed>;
 
-    /// Streams a snapshot of the pool for `quorate snapshot save`. Holds `permit` while it needs a copy of
-    /// the pool.
+    /// Streams a snapshot of the pool for `quorate snapshot save`. Holds `permit` as long as it keeps a copy
+    /// of the pool in memory, so that only one copy exists at a time.
     fn save(&self, permit: OwnedSemaphorePermit) -> BoxStream<'static, std::io::Result<Bytes>> {
         drop(permit);
         stream::once(async { Err(std::io::ErrorKind::Unsupported.into()) }).boxed()
     }
 
-    /// Resets or sets one bucket in every region.
+    /// Refills one bucket, or sets its remaining tokens, in every region.
     fn reset_bucket(&self, request: ResetRequest) -> BoxFuture<'_, Result<BucketReset, ResetError>>;
 
-    /// What the quotas withhold, the largest part first.
+    /// The quotas that count some tokens as spent only as a precaution. The quota that withholds the largest
+    /// fraction comes first.
     fn withheld(&self) -> BoxFuture<'_, Vec<WithholdingState>>;
 
+    /// Makes the tokens that quotas withhold spendable again.
     fn give_back(&self, request: GiveBackRequest) -> BoxFuture<'_, Result<GivenBack, ApplyError>>;
 
-    /// Sets cluster time back to that of most wall clocks.
+    /// Sets cluster time back to the time that most regions' wall clocks show, after wrong clocks have pushed
+    /// it ahead.
     fn set_back(&self, _: SetBackRequest) -> BoxFuture<'_, Result<TimeSetBack, ApplyError>> {
         Box::pin(async { Err(ApplyError::Unavailable("this daemon has no cluster time".into())) })
     }
 
-    /// Closes a region's open-ended gaps in usage.
+    /// Closes a region's open usage gaps: the periods for which a silent replica's usage may be missing.
     fn end_gaps(&self, request: EndGapsRequest) -> BoxFuture<'_, Result<GapsEnded, ApplyError>>;
 
-    /// Turns this release's features on, for the requester `by`. The client repeats the call until
-    /// the step reports `done`.
+    /// Turns this release's features on in the cluster. `by` names the requester. The client repeats the call
+    /// until the step reports `done`.
     fn finish_upgrade(&self, by: String) -> BoxFuture<'_, Result<UpgradeStep, ApplyError>>;
 }
 
@@ -166,9 +176,9 @@ impl MetricsFormat {
 pub struct PolicyChange {
     /// The policy file's text.
     pub yaml: String,
-    /// A version from the history, to restore in place of `yaml`.
+    /// For a rollback: the past version of the policies to restore. `yaml` is then ignored.
     pub restores: Option<u64>,
-    /// The requester, for the history.
+    /// The requester, for the recorded history of the policies.
     pub by: String,
     /// The operator's reason; may be empty.
     pub reason: String,
@@ -176,7 +186,8 @@ pub struct PolicyChange {
     pub expected: Option<u64>,
     /// Checks the change without applying it.
     pub dry_run: bool,
-    /// The most tokens of customers that the change may [put at stake](crate::state::MoneyState::exceed).
+    /// The change is refused if it would void, give away or otherwise
+    /// [affect](crate::state::MoneyState::exceed) more than this many tokens of customers' credit or limits.
     pub max_at_stake: u64,
 }
 
@@ -185,9 +196,10 @@ pub struct PolicyChange {
 pub enum RegionAction {
     /// Adds the region as a learner.
     Add {
-        /// The URL of its peer listener.
+        /// The URL at which the other regions reach the new one.
         url: String,
-        /// A witness has no share of any limit and serves no callers.
+        /// Whether the region only votes in Raft. Such a witness has no share of any limit and serves no
+        /// callers.
         witness: bool,
     },
     /// Removes the region.
@@ -195,12 +207,13 @@ pub enum RegionAction {
         /// The operator promises that the region's daemon has stopped permanently.
         presume_dead: bool,
     },
-    /// Changes the URL at which the other regions reach it.
+    /// Changes the URL at which the other regions reach this region.
     SetUrl {
-        /// The URL of its peer listener.
+        /// The new URL.
         url: String,
     },
-    /// Lets this standby take the region over. The operator promises that its member has stopped.
+    /// Lets this daemon, the region's standby, replace the region's main daemon. The operator promises that
+    /// the main daemon has stopped.
     TakeOver,
     /// Makes a learner a voter.
     Promote,
@@ -210,12 +223,12 @@ pub enum RegionAction {
     Lead,
 }
 
-/// An operator's request to reset or set a bucket.
+/// An operator's request to refill a bucket, or to set its remaining tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResetRequest {
     /// The policy's name.
     pub policy: String,
-    /// The descriptor's entries.
+    /// The keys and values that pick the policy's bucket, such as `tenant=42`.
     pub values: Vec<(String, String)>,
     /// The whole tokens to leave across all regions; `None` fills the bucket.
     pub left: Option<u64>,
@@ -225,8 +238,9 @@ pub struct ResetRequest {
     pub reason: String,
 }
 
-/// An operator's request to close a region's open-ended gaps in usage, confirming that its silent replicas
-/// have stopped.
+/// An operator's request to close a region's open usage gaps. A gap stays open while a silent replica (a
+/// further daemon of the region) may still admit requests. The operator confirms that those replicas have
+/// stopped.
 #[derive(Clone, Debug)]
 pub struct EndGapsRequest {
     pub region: String,
@@ -234,19 +248,19 @@ pub struct EndGapsRequest {
     pub reason: String,
 }
 
-/// An operator's request to give back what quotas withhold.
+/// An operator's request to release the tokens that quotas count as spent only as a precaution.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GiveBackRequest {
-    /// The policy to give back for. `None` means all policies.
+    /// The policy whose withheld tokens are released. `None` means all policies.
     pub policy: Option<String>,
-    /// Says what it would give back, and changes nothing.
+    /// Only reports which tokens would be released, and changes nothing.
     pub dry_run: bool,
     /// The requester and the reason, for the audit trail.
     pub by: String,
     pub reason: String,
 }
 
-/// An operator's request to set cluster time back.
+/// An operator's request to set cluster time back, after wrong wall clocks have pushed it ahead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetBackRequest {
     /// Says what would happen, and changes nothing.
@@ -256,7 +270,7 @@ pub struct SetBackRequest {
     pub reason: String,
 }
 
-/// Why a change to policies, members or a bucket failed.
+/// Why an admin request failed, such as a change of policies, regions, customers or a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The input is invalid. Each message has the location and a hint.
@@ -265,7 +279,7 @@ pub enum ApplyError {
     /// The version in force is not the expected one.
     #[error("version {0} is in force, not the one that was expected; read it and apply your change to it")]
     Conflict(u64),
-    /// The history does not have this version.
+    /// What the request names does not exist, such as a customer or a past version of the policies.
     #[error("{0}")]
     NotFound(String),
     /// The input is valid, but the cluster cannot accept it in its current state.

@@ -1,4 +1,5 @@
-//! The monthly statements of prepaid credit, as JSON or CSV.
+//! The endpoints for monthly statements of prepaid credit, as JSON or CSV. A *statement* has one credit
+//! balance's opening amount, purchases, spending and closing amount in one month.
 
 use super::customers::{
     BackOffice, Parameters, page_size, parameter, query_problem, refuse_unknown_parameters,
@@ -16,21 +17,22 @@ use quorate_config::error::excerpt;
 use quorate_config::spreadsheet::to_cell;
 use std::sync::Arc;
 
-/// The number of balances that an export encodes at a time.
+/// How many credit balances a CSV export reads and encodes at a time.
 const CHUNK: usize = 2_000;
 
-/// Selects statements. Months are written as in a [`CreditStatement`], and so sort as text.
+/// Selects monthly statements of prepaid credit. Months are written as in a [`CreditStatement`], such as
+/// `2027-03`, so they can be compared as text.
 #[derive(Clone, Debug, Default)]
 pub struct StatementQuery {
     pub customer: Option<String>,
     pub policy: Option<String>,
-    /// The first month and the last.
+    /// The first and the last month to include.
     pub from: Option<String>,
     pub to: Option<String>,
 }
 
-/// A snapshot of the selected statements. Call it with a cursor and a page size, in balances, to get a page.
-/// It returns `None` if the cursor is invalid.
+/// A snapshot of the selected statements, as a function that returns one page. Its arguments are the cursor
+/// and the number of credit balances per page. It returns `None` if the cursor is invalid.
 pub type StatementScan = Arc<dyn Fn(Option<&str>, usize) -> Option<StatementPage> + Send + Sync>;
 
 pub(super) async fn of_all(
@@ -48,6 +50,7 @@ pub(super) async fn of_customer(
     answer(back_office, Some(name), &query).await
 }
 
+/// Serves the statements of one `customer`, or of all: one page as JSON, or all pages as CSV.
 async fn answer(
     back_office: BackOffice,
     customer: Option<String>,
@@ -99,6 +102,7 @@ fn month(query: &[(String, String)], name: &str) -> Result<Option<String>, Probl
     is_month.then(|| Some(text.to_owned())).ok_or_else(problem)
 }
 
+/// The cells of a statement's CSV row.
 fn cells(of: &CreditStatement) -> Vec<String> {
     let texts =
         [&of.customer, &of.policy, &of.values_text(), &of.month].map(|text| to_cell(text).into_owned());

@@ -1,4 +1,5 @@
-//! A customer's top-ups and restarts. Each carries an id, and takes effect once for that id.
+//! The endpoints for top-ups and restarts. A *top-up* adds tokens to a customer's quota or prepaid credit. A
+//! *restart* begins the customer's billing period anew. Each request carries an idempotency key, `id`.
 
 use super::buckets::bucket_problem;
 use super::customers::{BackOffice, Parameters, TopUpRequest, WriteOptions, with_etag};
@@ -96,6 +97,8 @@ pub(super) async fn restart(
     restarted.and_then(shown).map(with_etag).map_err(|error| refusal(&error))
 }
 
+/// Validates an idempotency key. `example` names the kind of document whose number the error message
+/// suggests.
 fn checked_id(id: String, example: &str) -> Result<String, Problem> {
     if (1..=ID_BYTES_MAX).contains(&id.len()) && !id.contains(char::is_control) {
         return Ok(id);
@@ -104,8 +107,8 @@ fn checked_id(id: String, example: &str) -> Result<String, Problem> {
     Err(Problem::at("#/id", format!("is empty or too long, or has a control character; {hint}")))
 }
 
-/// Reads the reason from the `body`. Top-ups and restarts carry it there, so the other actions on a customer
-/// accept it there too.
+/// Takes the audit reason from the JSON `body`, if it has one, in place of the one in `options`. Top-ups and
+/// restarts carry their reason in the body, so the other actions on a customer accept it there too.
 pub(super) fn with_reason_in(body: &[u8], options: WriteOptions) -> Result<WriteOptions, Problem> {
     #[derive(Default, Deserialize)]
     #[serde(deny_unknown_fields, default)]

@@ -1,4 +1,5 @@
-//! `/v1/usage`: what buckets have used in running and past windows, as JSON or CSV.
+//! `GET /v1/usage`: exports usage for billing, as JSON or CSV. A usage *row* has the tokens that one bucket
+//! has used in one quota window, current or past.
 
 use super::customers::{BackOffice, Parameters, TimeRange, page_size, parameter, query_problem};
 use super::handler::bad_request;
@@ -17,54 +18,62 @@ use quorate_quota::amount::Micros;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-/// The query parameters of the endpoint itself. Any other parameter names a key of a policy.
+/// The endpoint's reserved query parameters. Any other parameter filters by a key that policies match, such
+/// as `model`.
 const OWN: &[&str] = &["policy", "customer", "from", "to", "after", "limit", "format"];
-/// The columns that follow the policy and its keys.
+/// The CSV columns that come after the policy's name and the values of its keys.
 const COLUMNS: [&str; 7] = ["start", "end", "used", "limit", "final", "lost", "incomplete"];
-/// The last columns of the CSV, which are about estimates.
+/// The last CSV columns. They count tokens that were charged as an estimate: still unsettled (`held`), or
+/// refunded because nobody settled them (`abandoned`).
 const ESTIMATE_COLUMNS: [&str; 2] = ["held", "abandoned"];
-/// The name of the plan's column, and the name that it gets if a policy has a key called `plan`.
+/// The two names of the CSV column with the customer's plan. The second is used if a policy has a key called
+/// `plan`.
 const PLAN_COLUMN: [&str; 2] = ["plan", "customer.plan"];
-/// The header with the number of gaps in usage, since a CSV body has no place for them.
+/// The response header with the number of gaps (periods for which usage may be missing), since a CSV body has
+/// no place for them.
 pub const GAPS_HEADER: &str = "usage-gaps";
-/// The header that says, in place of [`UsagePage::stale`], that open rows may be out of date.
+/// The response header which says that rows that are not final may lack the latest requests. It is the CSV
+/// form of [`UsagePage::stale`].
 pub const STALE_HEADER: &str = "usage-stale";
 
-/// Selects rows of usage.
+/// The query parameters of `GET /v1/usage`, which select usage rows.
 #[derive(Clone, Debug, Default)]
 pub struct UsageQuery {
     pub policy: Option<String>,
-    /// The value of a policy's `customer_key`, or else of its key `customer`.
+    /// Selects one customer's rows. The name is compared with the value of each policy's `customer_key`, or
+    /// else of its key `customer`.
     pub customer: Option<String>,
-    /// Other keys and their values.
+    /// The remaining query parameters: mostly other keys, with the values that a row must have.
     pub values: Vec<(String, String)>,
-    /// `from` and `to` select windows, as [`Self::SELECT_BY`] says.
+    /// `from` and `to` bound the quota windows to include. The parameter [`Self::SELECT_BY`] says which end
+    /// of a window they apply to.
     pub from: Option<Micros>,
     pub to: Option<Micros>,
-    /// Whether `from` and `to` were each written without an offset from UTC.
+    /// Whether `from` and `to` were each written without a UTC offset, and so are in each policy's time zone.
     pub are_local: [bool; 2],
 }
 
 impl UsageQuery {
-    /// The two names of the parameter that selects rows near their limit. The short name may also be a
-    /// policy's key, which takes precedence. So this parameter and the next three arrive among the
-    /// [values](Self::values).
+    /// The two names of the parameter that selects rows which have used at least a given fraction of their
+    /// limit. If a policy has a key with the short name, the key takes precedence. So this parameter and the
+    /// next three arrive among the [values](Self::values).
     pub const ABOVE: [&str; 2] = ["above", "used.above"];
-    /// The names of the parameter that selects rows with less than an amount left.
+    /// The two names of the parameter that selects rows with fewer than a given number of tokens left.
     pub const LEFT_BELOW: [&str; 2] = ["left_below", "used.left_below"];
-    /// The names of the parameter that adds up the rows with equal values of some keys.
+    /// The two names of the parameter that groups rows by some keys, and sums each group.
     pub const SUM_BY: [&str; 2] = ["sum_by", "used.sum_by"];
-    /// The names of the parameter that says whether `from` and `to` select windows by their `end`, their
+    /// The two names of the parameter that says whether `from` and `to` select windows by their `end`, their
     /// `start`, or any `overlap`.
     pub const SELECT_BY: [&str; 2] = ["select_by", "used.select_by"];
 }
 
-/// A snapshot of the selected usage. Each call may scan all rows.
+/// A snapshot of the usage rows that a query has selected. Each call may scan all rows.
 pub trait UsageScan: Send + Sync {
     /// Up to `limit` rows that follow the cursor `after`. `None` if the cursor is invalid.
     fn page(&self, after: Option<&str>, limit: usize) -> Option<UsagePage>;
 
-    /// The keys that the selected rows have, or that the selected policies would give them.
+    /// The attribute keys that become CSV columns: those that the selected rows have, or that the selected
+    /// policies would give them.
     fn keys(&self) -> Vec<String>;
 
     /// The number of rows that an export encodes at a time.
@@ -89,7 +98,8 @@ pub(super) async fn list(
         .await?
         .map_err(|error| query_problem(&error))?
         .into();
-    // CSV without a `limit` has all pages. An export that ended after one would make invoices go missing.
+    // CSV without a `limit` streams all pages. If an export ended after the first page, invoices would go
+    // missing.
     let is_whole = is_csv && parameter(&query, "limit").is_none();
     let (after, size) = (
         parameter(&query, "after").map(str::to_owned),
@@ -152,7 +162,7 @@ async fn page(
     page.ok_or_else(|| bad_request("after: is no cursor; send the `next` of the last page".into()))
 }
 
-/// The `Link` to the page after `next` (RFC 8288).
+/// The `Link` header (RFC 8288) that leads to the page at the cursor `next`.
 fn link(query: &[(String, String)], next: &str) -> Option<HeaderValue> {
     let mut link = url::form_urlencoded::Serializer::new(String::new());
     link.extend_pairs(query.iter().filter(|(key, _)| key != "after")).append_pair("after", next);

@@ -1,16 +1,21 @@
-//! Finds and overwrites `:authority` in a header block (RFC 7541), without a dynamic table.
+//! Finds and overwrites the value of `:authority` in an HPACK header block (RFC 7541), without tracking the
+//! dynamic table.
 //!
 //! A field that takes its name from the dynamic table stays as it is. Envoy and gRPC use the static table or
 //! spell the name out.
 
+/// The index of `:authority` in HPACK's static table.
 const NAME_INDEX: usize = 1;
 const NAME: &[u8] = b":authority";
+/// The name `:authority`, Huffman-coded.
 const NAME_HUFFMAN: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f];
 
-/// How many Huffman codes have each length in bits. The code is canonical, so this suffices to count symbols.
+/// How many of HPACK's Huffman codes have each length in bits. The code is canonical, so these counts suffice
+/// to find where each symbol ends.
 const CODES_BY_LENGTH: [u32; 31] =
     [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29, 0, 4];
-/// The codes of `0` and `~`, with their lengths. Both are valid in a host name, and they differ by one byte.
+/// The Huffman codes of `0` (`SHORT`) and `~` (`LONG`), each with its length in bits. Both characters are
+/// valid in a host name, and the lengths differ by exactly one byte.
 const SHORT: (u16, usize) = (0, 5);
 const LONG: (u16, usize) = (0x1ffd, 13);
 
@@ -22,6 +27,7 @@ pub(super) fn mask_authority(block: &mut [u8]) {
     }
 }
 
+/// An HPACK string literal, still encoded.
 struct Literal<'b> {
     is_huffman: bool,
     bytes: &'b mut [u8],
@@ -78,13 +84,14 @@ fn literal<'b>(block: &mut &'b mut [u8]) -> Option<Literal<'b>> {
     Some(Literal { is_huffman, bytes: block.split_off_mut(..length)? })
 }
 
-/// Overwrites a Huffman-coded string with the same number of symbols, using enough long codes to leave less
-/// than a byte of padding.
+/// Overwrites a Huffman-coded string with a placeholder of the same encoded and decoded length. The
+/// placeholder mixes `~` and `0` so that less than a byte of padding is left.
 fn mask_huffman(bytes: &mut [u8]) {
     let Some(symbols) = count_symbols(bytes) else { return };
     let long = (bytes.len() * 8 - symbols * SHORT.1) / 8;
     if long > symbols {
-        // Encoders send such text plain, since that is much shorter.
+        // No placeholder is long enough. Encoders do not Huffman-code such text, since it is much shorter
+        // without.
         return;
     }
     let codes = (0..symbols).map(|index| if index < long { LONG } else { SHORT });
@@ -94,7 +101,7 @@ fn mask_huffman(bytes: &mut [u8]) {
     }
 }
 
-/// The decoded length. `None` if the padding is invalid.
+/// The decoded length of a Huffman-coded string. `None` if its padding is invalid.
 fn count_symbols(bytes: &[u8]) -> Option<usize> {
     // `rank` is the position of the bits read so far among the codes and prefixes of their length.
     let (mut symbols, mut length, mut rank) = (0, 0, 0);

@@ -1,4 +1,5 @@
-//! Descriptors for gRPC reflection: the parts of Envoy's and Google's proto files that the service needs.
+//! Protobuf file descriptors for gRPC reflection: the parts of Envoy's and Google's proto files that the rate
+//! limit service needs.
 //!
 //! `envoy-types` ships no descriptors, so this file builds them. Numbers and types follow Envoy's
 //! `rls.proto`, `ratelimit.proto`, `ratelimit_unit.proto` and `base.proto`. Options and unimplemented fields
@@ -19,7 +20,7 @@ const BASE: &str = "envoy/config/core/v3/base.proto";
 const DESCRIPTOR: &str = "envoy/extensions/common/ratelimit/v3/ratelimit.proto";
 const SERVICE: &str = "envoy/service/ratelimit/v3/rls.proto";
 
-/// All files, each after those that it imports.
+/// The descriptors of all proto files, each after the files that it imports.
 pub(super) fn descriptors() -> FileDescriptorSet {
     let file = vec![duration(), wrappers(), structs(), unit(), base(), descriptor(), service()];
     FileDescriptorSet { file }
@@ -208,6 +209,7 @@ fn scalar(name: &str, number: i32, kind: Type) -> FieldDescriptorProto {
     }
 }
 
+/// A field of the message or enum type with the name `of`.
 fn typed(name: &str, number: i32, kind: Type, of: &str) -> FieldDescriptorProto {
     FieldDescriptorProto { type_name: Some(of.into()), ..scalar(name, number, kind) }
 }
@@ -216,7 +218,7 @@ fn repeated(field: FieldDescriptorProto) -> FieldDescriptorProto {
     FieldDescriptorProto { label: Some(Label::Repeated.into()), ..field }
 }
 
-/// Values numbered from 0.
+/// A protobuf enum whose `values` are numbered from 0.
 fn enumeration(name: &str, values: &[&str]) -> EnumDescriptorProto {
     let value = |(number, &name): (i32, &&str)| EnumValueDescriptorProto {
         name: Some(name.into()),

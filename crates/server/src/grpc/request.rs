@@ -15,15 +15,17 @@ use prost::Message;
 use quorate_quota::matching::WHOLE_REQUEST;
 use tonic::Status;
 
-/// Decodes a message without its prefix.
+/// Decodes a request from a gRPC message whose 5-byte length prefix has been removed. Invalid UTF-8 in keys
+/// and values is accepted.
 pub fn decode(bytes: &[u8]) -> Result<RateLimitRequest, Status> {
     RateLimitRequest::decode(bytes)
         .or_else(|_| RawRequest::decode(bytes).map(RawRequest::into_text))
         .map_err(|error| Status::invalid_argument(format!("the message cannot be read: {error}")))
 }
 
-/// Expands the entries of each [`WHOLE_REQUEST`] descriptor as forward-auth would: one value for each way in
-/// which a service may read it.
+/// Normalizes each descriptor that describes a whole HTTP request, which is marked by the first entry
+/// [`WHOLE_REQUEST`]. As in forward-auth, an ambiguous value such as the path `/a/../b` becomes one entry for
+/// each way in which a backend may interpret it.
 ///
 /// # Errors
 /// A path is too ambiguous to decide.
@@ -41,7 +43,7 @@ pub fn read_whole_requests(message: &mut RateLimitRequest) -> Result<(), &'stati
     Ok(())
 }
 
-/// [`RateLimitRequest`], with bytes for the entries' strings.
+/// A [`RateLimitRequest`] whose keys and values are raw bytes, so that invalid UTF-8 can be decoded.
 #[derive(Message)]
 struct RawRequest {
     #[prost(string, tag = "1")]

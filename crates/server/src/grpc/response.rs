@@ -1,4 +1,5 @@
-//! Encodes a verdict as a `RateLimitResponse` in a single pass.
+//! Encodes the limiter's verdict as Envoy's `RateLimitResponse`, writing the protobuf bytes directly in a
+//! single pass.
 //!
 //! The result is equivalent to prost's. Building prost's message first would allocate two dozen strings and a
 //! map for every decision.
@@ -13,7 +14,8 @@ use prost::encoding::encode_varint;
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{DescriptorVerdict, HeaderChoice, LimitVerdict, Verdict};
 
-/// Encodes the message with its prefix and one status per descriptor.
+/// Encodes the verdict as a gRPC message with its length prefix. The response has a status for each of the
+/// request's `descriptors`, and the rate limit headers that `fields` selects.
 pub fn encode(verdict: &Verdict, descriptors: usize, fields: &HeaderChoice) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(&[0; PREFIX]);
@@ -36,13 +38,14 @@ pub fn encode(verdict: &Verdict, descriptors: usize, fields: &HeaderChoice) -> V
     if verdict.limits.iter().any(|limit| limit.gateway.is_some())
         && let Some(more) = ratelimit::metadata::of_limits(verdict)
     {
-        // A decoder merges the occurrences of a field.
+        // Field 6 may be written twice, because a protobuf decoder merges the occurrences of a message field.
         bytes(&mut out, 6, &more.encode_to_vec());
     }
     with_length(out)
 }
 
-/// Like [`encode`], for a finished message. `fields` adds the verdict's headers.
+/// Like [`encode`], for a response that is already built. If `fields` is set, the verdict's rate limit
+/// headers are appended.
 pub fn encode_message(
     answer: &RateLimitResponse,
     verdict: &Verdict,
@@ -55,6 +58,7 @@ pub fn encode_message(
     with_length(out)
 }
 
+/// Writes the message's length into the gRPC prefix at the start of `out`.
 #[inline]
 fn with_length(mut out: Vec<u8>) -> Vec<u8> {
     let length = u32::try_from(out.len().saturating_sub(PREFIX)).unwrap_or(u32::MAX);
@@ -68,14 +72,15 @@ fn code(allowed: bool) -> u64 {
     if allowed { Code::Ok as u64 } else { Code::OverLimit as u64 }
 }
 
-/// RateLimitResponse.DescriptorStatus
+/// Writes the fields of a `RateLimitResponse.DescriptorStatus`.
 fn status(out: &mut Vec<u8>, descriptor: &DescriptorVerdict, limit: Option<&LimitVerdict>) {
     number(out, 1, code(descriptor.allowed));
     match limit {
         None => {}
         Some(limit) if limit.is_absent() => {}
         Some(limit) if limit.unlimited => number(out, 3, u64::from(u32::MAX)),
-        // Send no limit if the count is unknown: Envoy would turn it into headers that say nothing is left.
+        // Send no limit if the remaining tokens are unknown: Envoy would turn it into headers that say
+        // nothing is left.
         Some(limit) if limit.is_count_unknown && limit.retry_after.is_none() => {}
         Some(limit) if limit.is_count_unknown => {
             message(out, 4, |out| duration(out, duration_until_reset(limit)));
@@ -90,7 +95,7 @@ fn status(out: &mut Vec<u8>, descriptor: &DescriptorVerdict, limit: Option<&Limi
                 text(out, 3, named.map_or(&limit.policy, |rule| &rule.name));
             });
             number(out, 3, saturating(limit.remaining));
-            // A cost that can never fit has no reset time.
+            // A request whose cost the limit can never cover has no reset time.
             if limit.allowed || limit.retry_after.is_some() {
                 message(out, 4, |out| duration(out, duration_until_reset(limit)));
             }
@@ -98,8 +103,8 @@ fn status(out: &mut Vec<u8>, descriptor: &DescriptorVerdict, limit: Option<&Limi
     }
 }
 
-/// The time until more tokens arrive or, for a denial, until the cost fits: Envoy turns it into
-/// `Retry-After`.
+/// The time until more tokens arrive or, for a denial, until the bucket can cover the request's cost. Envoy
+/// turns it into `Retry-After`.
 ///
 /// Envoy truncates to whole seconds, which would make clients retry too early, so the time is rounded up. A
 /// denial of up to a second stays exact, for callers that wait precisely that long.
@@ -112,7 +117,7 @@ fn saturating(n: u64) -> u64 {
     n.min(u64::from(u32::MAX))
 }
 
-/// google.protobuf.Duration
+/// Writes the fields of a `google.protobuf.Duration`.
 fn duration(out: &mut Vec<u8>, time: Micros) {
     let time = time.to_duration();
     number(out, 1, time.as_secs());
@@ -129,7 +134,8 @@ fn headers(out: &mut Vec<u8>, verdict: &Verdict, choice: &HeaderChoice) {
     });
 }
 
-/// Writes the tightest `limit` as a google.protobuf.Struct, for Envoy's access logs and later filters.
+/// Writes the response's dynamic metadata, for Envoy's access logs and later filters. It describes the most
+/// restrictive `limit`, and names the shadow (observe-only) policies that `would_deny` the request.
 fn metadata(out: &mut Vec<u8>, limit: &LimitVerdict, would_deny: &[&str]) {
     let mut field = |key: &str, value: &dyn Fn(&mut Vec<u8>)| {
         message(out, 1, |out| {
@@ -179,7 +185,8 @@ fn bytes(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Writes a nested message. It reserves one byte for the length, since nearly all are shorter than 128 bytes.
+/// Writes a nested message. One byte is reserved for its length, since nearly all messages are shorter than
+/// 128 bytes. For a longer one, the content is shifted.
 fn message(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
     out.extend_from_slice(&[tag << 3 | 2, 0]);
     let start = out.len();

@@ -38,7 +38,8 @@ pub fn unsupported_media_type() -> Response<UnaryBody> {
     response
 }
 
-/// Reads the body of a call. Returns `None` if its message exceeds `max` bytes, or `reservation` cannot grow.
+/// Reads the body of a call. Returns `None` if its message exceeds `max` bytes, or if the memory budget for
+/// partial bodies (`reservation`) is used up.
 ///
 /// # Errors
 /// The body broke off.
@@ -51,7 +52,8 @@ pub async fn receive(
     while let Some(frame) = body.frame().await {
         let broken = |_| Status::cancelled("the message broke off");
         let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
-        // An oversized message is read to its end, because a reset stream counts as an error.
+        // An oversized message is read to its end and discarded, because the caller would see a reset stream
+        // as an error.
         let Some(before) = all.take() else { continue };
         let fits = before.len().saturating_add(data.len()) <= max.saturating_add(PREFIX);
         if fits && (body.is_end_stream() || is_whole_message(&before, &data) || reservation.grow(data.len()))

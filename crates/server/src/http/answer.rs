@@ -1,5 +1,6 @@
-//! The JSON body of a decision. It is written by hand, because serde would check each byte of each name for
-//! escapes, at a twentieth of a request's cost. A test checks that the output equals serde's.
+//! The JSON body of a rate limit decision. This file writes the bytes itself, because serde would check each
+//! byte of each field name for escapes, which takes a twentieth of a request's CPU time. A test checks that
+//! the output equals serde's.
 
 use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{Explanation, LimitVerdict, Verdict};

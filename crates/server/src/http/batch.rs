@@ -1,6 +1,7 @@
-//! Batches: many calls of one kind in one request, each with the answer that it would have got alone.
+//! The batch endpoints, such as `POST /v1/checks`. A *batch* is one HTTP request with many calls of one kind.
+//! Each call gets the answer that it would have got as a request of its own.
 //!
-//! This file has the wire format. [`schedule`] says when each call runs.
+//! This file parses batches and writes their responses. [`schedule`] decides when each call runs.
 
 mod schedule;
 
@@ -32,14 +33,18 @@ use tracing::Instrument as _;
 
 /// The most calls in one batch.
 pub const CALLS_MAX: usize = 1_000;
-/// The largest `stall_ms`.
+/// The largest value of the query parameter `stall_ms`: how long a batch's finished calls wait for others
+/// that are waiting for a lease.
 pub const STALL_MS_MAX: u64 = 10_000;
 
 /// The kind of call that a batch consists of.
 #[derive(Clone, Copy, Debug)]
 pub enum BatchKind {
+    /// Checks, usage reports or acquisitions of concurrency permits.
     Decisions(Operation),
+    /// Calls that replace an estimated cost with the actual one.
     Settlements,
+    /// Calls that release concurrency permits.
     Releases,
 }
 
@@ -52,6 +57,7 @@ impl BatchKind {
         Self::Releases,
     ];
 
+    /// The kind of batch that is served at this URL path, if any.
     pub fn at(path: &str) -> Option<Self> {
         let name = path.strip_prefix("/v1/")?;
         Self::ALL.into_iter().find(|kind| kind.name() == name)
@@ -96,6 +102,7 @@ impl<'b> BatchCall<'b> {
         parsed.unwrap_or_else(Self::Invalid)
     }
 
+    /// The buckets that the call would charge. Calls that share a bucket must run in order.
     fn buckets(&self, decide: &impl Decide) -> CallBuckets {
         match self {
             Self::Decision(body, ..) => body.buckets(decide),
@@ -171,7 +178,8 @@ impl<D: Decide> Endpoints<D> {
     }
 }
 
-/// Reads the query's `stall_ms`.
+/// Reads the query parameter `stall_ms`: how long finished calls wait for others that are waiting for a
+/// lease.
 fn stall(query: Option<&str>) -> Result<Option<Duration>, Problem> {
     match query_value(query, "stall_ms").map(str::parse) {
         None => Ok(None),
@@ -208,12 +216,13 @@ fn list(kind: BatchKind, bytes: &[u8]) -> Result<Vec<&RawValue>, Problem> {
     }
 }
 
+/// The 425 error for a call that was dropped uncharged after `stall_ms`.
 fn stalled() -> Problem {
     let detail = "its wait for a lease would hold up the batch; nothing is charged, so send it again alone";
     Problem::new(StatusCode::TOO_EARLY, detail)
 }
 
-/// A problem as the JSON answer to one call of a batch. That JSON includes the status.
+/// Encodes the error of one call as an item of the batch's response, with its own HTTP status and headers.
 fn problem_json(problem: &Problem) -> Vec<u8> {
     #[derive(serde::Serialize)]
     struct Failed<'a> {
@@ -253,6 +262,7 @@ struct BatchAnswerJson<'a> {
     errors: Vec<BodyError>,
 }
 
+/// Makes `status` and `headers` the only required fields in the schema of a batch's answer.
 fn require_only_the_head(schema: &mut Schema) {
     schema.insert("required".into(), ["status", "headers"].into());
 }

@@ -1,4 +1,5 @@
-//! Extracts request attributes for `ANY /v1/forward-auth`, and reads Envoy's in the same way.
+//! Extracts a request's attributes, such as its path or client address, for `ANY /v1/forward-auth`. Envoy's
+//! descriptors of a whole request are normalized in the same way.
 //!
 //! A proxy calls that endpoint before it forwards a request (nginx `auth_request`, Traefik `forwardAuth`,
 //! Caddy `forward_auth`). It describes the request in headers; [`ForwardAuth`] configures which of them are
@@ -23,7 +24,7 @@ const METHOD: [&str; 2] = ["x-forwarded-method", "x-original-method"];
 const HOST: [&str; 1] = ["x-forwarded-host"];
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// The distinct values that a service may read in one attribute.
+/// The distinct values that a backend service may take one attribute to have. Usually there is one.
 type AttributeValues = SmallVec<[String; 1]>;
 
 /// The attributes of the original request, omitting those without a value. `peer` is the proxy's address.
@@ -60,17 +61,18 @@ pub fn attributes<'c>(
     Ok(found)
 }
 
-/// Each key with each of its values, as [readings](quorate_quota::matching::Subject::Readings).
+/// Flattens the attributes into pairs of key and value, the form of
+/// [readings](quorate_quota::matching::Subject::Readings).
 pub fn entries<'a>(attributes: &'a [(&'a str, AttributeValues)]) -> SmallVec<[(&'a str, &'a str); 8]> {
     attributes.iter().flat_map(|(key, values)| values.iter().map(|value| (*key, value.as_str()))).collect()
 }
 
-/// The request that a proxy has described with these [`entries`].
+/// The limiter's request for these [`entries`], with a cost of one token.
 pub fn request<'a>(config: &'a ForwardAuth, entries: &'a [(&'a str, &'a str)]) -> Request<'a> {
     Request { domain: &config.domain, subject: Subject::Readings(entries), cost: 1 }
 }
 
-/// The answer to a [`request`] that the limiter has refused.
+/// The 400 response to a [`request`] that the limiter has rejected as invalid.
 pub fn refused(error: impl std::error::Error) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, error.to_string())
 }
@@ -101,6 +103,7 @@ fn distinct(mut values: AttributeValues) -> AttributeValues {
     if values.iter().all(String::is_empty) { AttributeValues::new() } else { values }
 }
 
+/// The HTTP method in upper case, and also as it was sent if that differs.
 fn methods(sent: String) -> AttributeValues {
     let is_lower = sent.bytes().any(|byte| byte.is_ascii_lowercase());
     is_lower.then(|| sent.to_ascii_uppercase()).into_iter().chain([sent]).collect()
@@ -132,17 +135,19 @@ fn text(value: &HeaderValue) -> Cow<'_, str> {
 fn client(headers: &HeaderMap, peer: IpAddr, trusted: usize) -> IpAddr {
     let lines: Vec<Cow<'_, str>> = headers.get_all(FORWARDED_FOR).iter().map(text).collect();
     let added = lines.iter().rev().flat_map(|line| line.rsplit(','));
-    // With fewer entries the request bypassed the outer proxies, and trusted proxies added all of them.
+    // If there are fewer than `trusted` entries, the request bypassed the outer proxies. Trusted proxies then
+    // added all of the entries.
     let client = added.take(trusted).last().and_then(|entry| address(entry.trim()));
     client.unwrap_or(peer)
 }
 
-/// A client's key: its IPv4 address, or its IPv6 network of `ipv6_prefix` bits.
+/// The text by which a client is rate limited: its IPv4 address, or its IPv6 network of `ipv6_prefix` bits.
 fn network(address: IpAddr, ipv6_prefix: u8) -> String {
     Group { v4: 32, v6: ipv6_prefix }.name_of(address.into())
 }
 
-/// `192.0.2.1`, `2001:db8::1` or `[2001:db8::1]`; some proxies add a port.
+/// Parses an entry of `X-Forwarded-For`, such as `192.0.2.1`, `2001:db8::1` or `[2001:db8::1]`. Some proxies
+/// add a port, which is dropped.
 fn address(entry: &str) -> Option<IpAddr> {
     let entry = entry.trim_matches('"');
     if let Ok(address) = entry.parse() {
@@ -164,6 +169,7 @@ fn host_name(host: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
+/// Each path that a backend may take `uri` to have: its normalized forms, and then the path as sent.
 fn paths(uri: &str) -> Result<AttributeValues, Problem> {
     let sent = path_and_query(uri).0;
     let detail = "the path has `..` beside an unusual separator or an escaped dot; send it without `..`";
@@ -199,7 +205,8 @@ fn cookie(headers: &HeaderMap, name: &str) -> AttributeValues {
     )
 }
 
-/// The first and the last value of a repeated name. Some frameworks take the one, and some the other.
+/// The first and the last value of a repeated cookie or query parameter. Web frameworks differ in which of
+/// the two they use.
 fn first_and_last(mut values: impl Iterator<Item: Into<String>>) -> AttributeValues {
     values.next().into_iter().chain(values.last()).map(Into::into).collect()
 }

@@ -10,12 +10,12 @@ use quorate_limiter::calls::{Answer, Call, Operation};
 use quorate_quota::matching::{Audience, PolicyReason};
 use std::net::IpAddr;
 
-/// A request as a listener would get it.
+/// A request in the form in which the HTTP listener would receive it.
 #[derive(Clone, Copy, Debug)]
 pub enum OfflineRequest<'a> {
-    /// The JSON body of a check, a report or an acquisition.
+    /// The JSON body of a check, a usage report or an acquisition of concurrency permits.
     Body(Operation, &'a [u8]),
-    /// A proxy's headers, and its address.
+    /// A forward-auth request: the endpoint's configuration, the proxy's headers, and the proxy's address.
     Forwarded(&'a ForwardAuth, &'a HeaderMap, IpAddr),
 }
 
@@ -23,7 +23,7 @@ impl OfflineRequest<'_> {
     /// Decides the request.
     ///
     /// # Errors
-    /// The listener would refuse it.
+    /// The request is invalid, so the listener would answer with this error.
     pub async fn decide(self, decide: &impl Decide) -> Result<Answer, Problem> {
         match self {
             Self::Body(operation, body) => {
@@ -43,7 +43,7 @@ impl OfflineRequest<'_> {
     /// Why each policy applies to the request, or why not.
     ///
     /// # Errors
-    /// The listener would refuse it.
+    /// The request is invalid, so the listener would answer with this error.
     pub fn explain(self, decide: &impl Decide) -> Result<Vec<PolicyReason>, Problem> {
         match self {
             Self::Body(_, body) => parse::<DecisionBody<'_>>(body)?.explain(decide, Audience::Operator),

@@ -1,4 +1,4 @@
-//! The OpenAPI document of the decision listener.
+//! Builds the OpenAPI document of the HTTP listener that answers callers' rate limit requests.
 
 use super::answer::AnswerJson;
 use super::batch::{AnswersJson, BatchKind, CALLS_MAX, STALL_MS_MAX};
@@ -89,6 +89,7 @@ fn charges(api: &mut Document) {
         .fails(&[(409, "It was settled with other costs."), (421, "It is another region's."), SEND_AGAIN]);
 }
 
+/// Adds the query parameter `receipt`.
 fn with_receipt(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let schema = json!({ "type": "string", "enum": ["always", "named_costs", "never"], "default": "always" });
     let about = "When the admission needs a receipt; `named_costs` means if a matching policy names a cost. \
@@ -132,7 +133,7 @@ fn batches(api: &mut Document) {
     batch::<PermitBody<'_>>(api, BatchKind::Releases, "release", &json!({ "lease": "from-the-acquisition" }));
 }
 
-/// A batch of calls to `/v1/{single}`, each of which is a `T`.
+/// Describes the batch form of the endpoint `/v1/{single}`. `T` is the body of one call.
 fn batch<'d, T: JsonSchema>(
     api: &'d mut Document,
     kind: BatchKind,
@@ -176,6 +177,7 @@ fn post<'d>(api: &'d mut Document, name: &str, summary: &str) -> OperationBuilde
     ])
 }
 
+/// Adds the responses 429, 409 and 503 of an endpoint that can deny a request, and their headers.
 fn may_deny(operation: OperationBuilder<'_>) {
     let operation = operation
         .answers::<AnswerJson<'_>>(429, "Denied. Nothing is charged.")

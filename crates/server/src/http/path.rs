@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 
-/// Other spellings of `path`: with canonical escapes, and then also with its segments resolved. Empty for
-/// nearly all paths. `None` if servers disagree on the segment that a `..` removes.
+/// The normalized forms of `path`: with canonical percent-escapes, and also with its `.` and `..` segments
+/// resolved. The list is empty for nearly all paths. `None` if servers would disagree on which segment a `..`
+/// removes.
 pub fn spellings(path: &str) -> Option<Vec<String>> {
     let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic() && !b"%;\\".contains(&byte));
     if is_plain && !path.contains("//") && !path.contains("/.") {
@@ -18,7 +19,8 @@ pub fn spellings(path: &str) -> Option<Vec<String>> {
             return None;
         }
     }
-    // Servlet containers drop parameters before they decode, so an escaped slash in one separates nothing.
+    // Servlet containers drop `;parameters` before they decode, so an escaped slash in a parameter does not
+    // start a segment.
     let bare: Vec<&str> = path.split('/').map(without_parameters).collect();
     let bare = with_canonical_escapes(&bare.join("/"));
     let mut all = vec![resolve_segments(&bare), resolve_segments(&decoded), decoded];
@@ -30,7 +32,8 @@ fn without_parameters(segment: &str) -> &str {
     segment.split_once(';').map_or(segment, |(name, _)| name)
 }
 
-/// Escapes exactly the bytes that a path cannot carry otherwise, in upper case.
+/// Percent-escapes exactly the bytes that a path cannot carry otherwise, in upper-case hex. All other escapes
+/// are decoded.
 fn with_canonical_escapes(path: &str) -> String {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (mut rest, mut out) = (path.as_bytes(), String::with_capacity(path.len()));

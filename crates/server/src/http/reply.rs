@@ -1,4 +1,4 @@
-//! The answer to a call that has succeeded. It is rendered as a response, or as an item of a batch's
+//! Renders the limiter's answer to a valid HTTP call, either as a whole response or as one item of a batch's
 //! response.
 
 use super::answer::{AnswerJson, JsonWriter};
@@ -12,18 +12,22 @@ use quorate_quota::amount::Micros;
 use quorate_quota::verdict::{Header, HeaderChoice, LimitVerdict, Reason, Verdict};
 use std::sync::LazyLock;
 
-/// The approximate length of an answer's header values together, and of its headers as JSON.
+/// The approximate bytes of all header values of one response, for sizing a buffer.
 const VALUES_BYTES: usize = 192;
+/// The approximate bytes of one answer's status and headers as JSON in a batch, for sizing a buffer.
 const HEADERS_BYTES: usize = 384;
 
+/// The limiter's answer to one HTTP call, ready to be rendered.
 #[derive(Clone, Copy)]
 pub enum Reply<'a> {
-    /// The answer to a check or an acquisition.
+    /// The answer to a check, or to an acquisition of concurrency permits.
     Decision(&'a Answer),
-    /// The answer to a report. The body says whether a request would pass afterwards, and the status whether
-    /// the usage is counted.
+    /// The answer to a usage report. The body says whether a further request would pass. The HTTP status says
+    /// whether the usage was counted.
     Report(&'a Answer),
+    /// The answer to a call that replaces an estimated cost with the actual one.
     Settlement(&'a Settlement),
+    /// The confirmation that concurrency permits were released.
     Released,
 }
 
@@ -67,14 +71,15 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// The JSON body. `first` writes extra fields at its start, of about `length` bytes.
+    /// Builds the JSON body. `first` writes extra fields at its start, and `length` is their approximate size
+    /// in bytes.
     fn json(self, length: usize, first: impl FnOnce(&mut JsonWriter)) -> Vec<u8> {
         let answer = self.answer();
         let mut body =
             JsonWriter(Vec::with_capacity(length + answer.as_ref().map_or(32, AnswerJson::length)));
         first(body.raw("{"));
         match answer {
-            // Without an id or costs, an acquisition gets only its handle.
+            // If the acquisition had no id or named costs, the body has only the permits' handle and expiry.
             Some(AnswerJson { lease: lease @ Some(_), expires_ms, remembered: None, .. }) => {
                 body.escaped(r#""lease":"#, lease).number(r#","expires_ms":"#, expires_ms).raw("}");
             }

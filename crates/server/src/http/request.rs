@@ -41,12 +41,13 @@ pub fn parse<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Problem> {
     })
 }
 
-/// The first value of `name` in a query.
+/// The first value of the parameter `name` in a URL's query string.
 pub fn query_value<'q>(query: Option<&'q str>, name: &str) -> Option<&'q str> {
     query?.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Reads the query's `receipt`.
+/// Reads the query parameter `receipt`, which says whether an admitted request gets a receipt for settling
+/// its cost later.
 pub fn receipt_wanted(query: Option<&str>) -> Result<ReceiptWanted, Problem> {
     match query_value(query, "receipt") {
         None | Some("always") => Ok(ReceiptWanted::Always),
@@ -97,7 +98,7 @@ pub struct DecisionBody<'a> {
     age_ms: Option<WholeNumber>,
 }
 
-/// The largest `age_ms`: how old the usage in a report may be.
+/// The largest `age_ms`: how long ago the usage in a report may have happened.
 const AGE_MS_MAX: i64 = quorate_quota::estimates::SETTLE_WITHIN.0 / 1_000;
 
 impl DecisionBody<'_> {
@@ -149,8 +150,8 @@ impl DecisionBody<'_> {
         Ok(ask(&Request { domain, subject, cost: 0 }))
     }
 
-    /// Reads `estimate` and `age_ms` into the `call`: whether its usage is still to come, or lies in the
-    /// past.
+    /// Validates two fields of the body and copies them into `call`. `estimate` says that the cost is a
+    /// forecast, and `age_ms` that the reported usage lies in the past.
     #[cold]
     fn read_estimate_and_age(&self, call: &mut Call<'_>, cost: i64) -> Result<(), Problem> {
         let is_report = call.operation == Operation::Report;
@@ -180,8 +181,9 @@ impl DecisionBody<'_> {
         Ok(())
     }
 
-    /// The cost for policies that name no `cost`. It defaults to 1, but to 0 in a report with named costs, so
-    /// that the request is not counted twice.
+    /// The plain cost, which is charged by the policies that do not charge one of the named `costs`. It
+    /// defaults to 1. In a report with named costs it defaults to 0, so that the request is not counted
+    /// twice.
     fn cost(&self, operation: Operation) -> Result<i64, Problem> {
         match &self.cost {
             None if operation == Operation::Report && self.costs.is_some() => Ok(0),
@@ -197,11 +199,12 @@ impl DecisionBody<'_> {
 type Attributes<'a> = OrderedMap<'a, Text<'a>>;
 type Descriptors<'a> = Vec<Vec<Object<DescriptorEntry<'a>>>>;
 
-/// Adds to a body's schema what [`subject`] demands of its `domain`, `attributes` and `descriptors`.
+/// Adds to a body's JSON Schema the rules that [`subject`] enforces for `domain`, `attributes` and
+/// `descriptors`.
 fn subject_schema(body: &mut Schema) {
     let attributes =
         json!({ "minProperties": 1, "maxProperties": ATTRIBUTES_MAX, "propertyNames": { "minLength": 1 } });
-    // As `oneOf`, this would make generators of clients drop the fields.
+    // With `oneOf` in place of `if`, client generators would drop the fields.
     let one_of_both = json!({
         "if": { "required": ["descriptors"], "properties": { "descriptors": { "type": "array" } } },
         "then": { "properties": { "attributes": { "type": "null" } } },
@@ -286,8 +289,8 @@ pub struct PauseBody<'a> {
     for_ms: WholeNumber,
 }
 
-/// The largest pause, over 30 years. It is generous because a caller may pass on whatever its provider has
-/// said.
+/// The longest time for which a caller may ask to block a bucket, over 30 years. The bound is generous
+/// because a caller may pass on any delay that its upstream provider has demanded.
 const PAUSE_MS_MAX: i64 = 1_000_000_000_000;
 
 impl PauseBody<'_> {
@@ -306,6 +309,7 @@ impl PauseBody<'_> {
     }
 }
 
+/// Converts the failure to match a request against the policies to an error response.
 fn not_matched(error: &MatchError) -> Problem {
     match error {
         MatchError::Request(invalid) => invalid_request(invalid),
@@ -362,6 +366,7 @@ impl SettleBody<'_> {
     }
 }
 
+/// Converts a failed settlement to an error response.
 fn not_settled(error: SettleError) -> Problem {
     let status = match error {
         SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
@@ -378,7 +383,7 @@ fn cost_schema(least: i64) -> Value {
     json!({ "type": "integer", "format": "int64", "minimum": least, "maximum": COST_MAX })
 }
 
-/// Checks the members of `costs`, of which none may be below `least`.
+/// Validates the body's `costs`, and returns each name with its tokens. No cost may be below `least`.
 fn named_costs<'m>(
     OrderedMap(members): &'m OrderedMap<'_, Cost>,
     least: i64,
@@ -453,7 +458,7 @@ fn error_pointer(error: &RequestError) -> String {
     }
 }
 
-/// A cost whose range is not checked yet.
+/// A cost in tokens as the caller sent it, before its range is checked.
 #[derive(serde::Deserialize)]
 #[serde(transparent)]
 struct Cost(WholeNumber);
@@ -468,7 +473,8 @@ impl Cost {
     }
 }
 
-/// A flat map in the order sent. It keeps duplicate keys, so that they can be rejected.
+/// A JSON object's members in the order in which they were sent. Duplicate keys are kept, so that they can be
+/// rejected.
 pub struct OrderedMap<'a, T>(pub Vec<(Text<'a>, T)>);
 
 /// A type that can be the value of an [`OrderedMap`].
@@ -533,7 +539,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
     }
 }
 
-/// A JSON pointer as a URI fragment (RFC 6901, section 6).
+/// Converts serde's path of an error to a JSON pointer in URI fragment form (RFC 6901, section 6).
 fn pointer(path: &Path) -> String {
     let mut out = String::from("#");
     for segment in path {

@@ -1,4 +1,5 @@
-//! Renders forward-auth's answers, the small bodies and errors as HTTP responses.
+//! Builds the HTTP responses other than a decision's JSON: those of `/v1/forward-auth`, the small JSON bodies
+//! of the other endpoints, and errors.
 
 use super::answer::ExplanationJson;
 use super::reply::{head, status_of};
@@ -13,8 +14,8 @@ use quorate_quota::verdict::{Header, HeaderChoice, Verdict};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// The answer to a proxy. Only a denial with an explanation has a body: the one that the client libraries'
-/// middleware sends.
+/// The response to a proxy's forward-auth request. It has a body only for a denial with an explanation. That
+/// body is the same as the client libraries' middleware sends.
 pub fn forward_auth_response(verdict: &Verdict, choice: &HeaderChoice) -> Response<Full<Bytes>> {
     let status = status_of(verdict);
     let head = head(status, |write| choice.write(verdict, quorate_clock::wall, write));
@@ -27,7 +28,7 @@ pub fn forward_auth_response(verdict: &Verdict, choice: &HeaderChoice) -> Respon
     response
 }
 
-/// The answer to a proxy if no decision came in time.
+/// The 503 response to a proxy's forward-auth request that was not decided in time.
 pub fn forward_auth_timeout() -> Response<Full<Bytes>> {
     head(StatusCode::SERVICE_UNAVAILABLE, |write| write(Header::Reason, "timeout"))
 }
@@ -40,12 +41,13 @@ pub fn json(head: Response<Full<Bytes>>, body: Vec<u8>) -> Response<Full<Bytes>>
     response
 }
 
-/// The response body for a permit handle and the time until it expires.
+/// The JSON body with the handle of some concurrency permits, and the time until they expire.
 pub fn permit_json(lease: &str, expires: Micros) -> Vec<u8> {
     // Serializing a string and an integer cannot fail.
     serde_json::to_vec(&Granted { lease, expires_ms: expires.ceil_millis() }).unwrap_or_default()
 }
 
+/// The JSON body of `/v1/progress`: how much longer the estimated cost may stay unsettled.
 pub fn kept_open_json(open_for: Micros) -> Vec<u8> {
     serde_json::to_vec(&KeptOpen { open_ms: open_for.ceil_millis() }).unwrap_or_default()
 }
@@ -87,6 +89,7 @@ pub fn permit_problem(error: &PermitError) -> Problem {
     Problem::new(status, error.to_string())
 }
 
+/// The 503 error of a region that cannot decide requests yet.
 pub fn undecided() -> Problem {
     let why = "the region cannot decide this yet; /readyz on the admin listener says what it waits for";
     Problem::new(StatusCode::SERVICE_UNAVAILABLE, why)
@@ -96,6 +99,7 @@ pub fn too_large(limit: usize) -> Problem {
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the body is larger than {limit} bytes"))
 }
 
+/// The body of a forward-auth denial that explains itself to the end user.
 #[derive(Serialize)]
 struct Explained<'a> {
     title: Option<&'static str>,

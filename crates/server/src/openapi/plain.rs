@@ -1,9 +1,10 @@
-//! Rewrites schemas in a plainer form for client generators, which get unsigned formats, `allOf` and unions
-//! wrong.
+//! Simplifies the schemas of an OpenAPI document for client generators, which mishandle unsigned integer
+//! formats, `allOf` and `anyOf`.
 
 use serde_json::{Map, Value};
 
-/// Rewrites every schema of a document in the plainer form.
+/// Replaces the unsigned integer formats in a document's schemas, and flattens their `allOf` and `anyOf`
+/// where possible.
 pub fn simplify(document: &mut Value) {
     let original = document.clone();
     visit(document, &original);
@@ -23,7 +24,8 @@ fn visit(value: &mut Value, document: &Value) {
     }
 }
 
-/// Replaces unsigned integer formats with signed ones. Generators take an unknown format for 32 bits.
+/// Replaces unsigned integer formats with signed ones. Client generators treat a format that they do not know
+/// as 32 bits.
 fn use_signed_formats(schema: &mut Map<String, Value>) {
     let Some(Value::String(format)) = schema.get_mut("format") else { return };
     match format.as_str() {
@@ -62,6 +64,7 @@ fn resolve<'d>(reference: &Value, document: &'d Value) -> Option<&'d Value> {
     document.pointer(reference.get("$ref")?.as_str()?.strip_prefix('#')?)
 }
 
+/// Merges `above` into `below`, recursively. Where both have a value, that of `above` wins.
 fn overlay(below: &mut Value, above: &Value) {
     match (below, above) {
         (Value::Object(below), Value::Object(above)) => {

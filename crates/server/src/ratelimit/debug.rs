@@ -1,4 +1,5 @@
-//! The debug and metrics listeners of envoyproxy/ratelimit's container. They change nothing.
+//! Emulates the debug and metrics listeners of envoyproxy/ratelimit's container. All their endpoints are
+//! read-only.
 
 use super::dialect::wire_unit;
 use super::stats::{self, Stats};
@@ -75,7 +76,8 @@ async fn limits(State(stats): State<Stats>) -> String {
     lines.concat()
 }
 
-/// A policy's line in `/rlconfig`. `None` for a descriptor without a `rate_limit`.
+/// A policy's line in `/rlconfig`. `None` if the policy comes from a gateway's descriptor that has no
+/// `rate_limit`.
 fn line(policy: &Policy) -> Option<String> {
     let (limit, rule) = (ReportedQuota::of(&policy.limit), policy.gateway.as_deref());
     (limit.is_some() || rule.is_none_or(|rule| rule.unlimited)).then(|| {

@@ -1,4 +1,5 @@
-//! Answers in the form that envoyproxy/ratelimit gives them.
+//! Builds responses in the form that envoyproxy/ratelimit gives them. That compatibility mode is called the
+//! *dialect*.
 
 use super::metadata;
 use super::value_stats::ValueStats;
@@ -21,13 +22,16 @@ use tokio::sync::watch;
 pub struct Dialect {
     pub options: Arc<RatelimitOptions>,
     ready: watch::Receiver<bool>,
+    /// Whether a health check has ever found the daemon ready.
     was_ready: AtomicBool,
     draining: Arc<AtomicBool>,
+    /// The hit counters by descriptor value.
     values: Arc<ValueStats>,
 }
 
 impl Dialect {
-    /// `draining` is set when the daemon begins to drain.
+    /// Creates the dialect. `ready` tracks the daemon's readiness, and `draining` is set when it begins to
+    /// shut down.
     #[must_use]
     pub fn new(
         options: Arc<RatelimitOptions>,
@@ -38,9 +42,9 @@ impl Dialect {
         Self { options, ready, was_ready: AtomicBool::new(false), draining, values }
     }
 
-    /// Whether `/healthcheck` reports OK. Gateways also use `/healthcheck` for liveness, and admit everything
-    /// while their pods restart. So a daemon of a cluster stays healthy once it was ready, unless the
-    /// operator ties its health to Redis.
+    /// Whether `/healthcheck` reports OK. Gateways also use it as a liveness probe, and admit every request
+    /// while the rate limiter's pods restart. So a daemon in a cluster stays healthy once it has been ready,
+    /// unless the operator ties its health to Redis.
     fn is_healthy(&self) -> bool {
         let is_ready = *self.ready.borrow();
         let was_ready = self.was_ready.fetch_or(is_ready, Ordering::Relaxed);
@@ -60,10 +64,11 @@ impl Dialect {
         response
     }
 
-    /// Counts the request and builds its answer.
+    /// Counts the request in the statistics by descriptor value, and builds its response from the verdict.
     ///
     /// # Errors
-    /// A standalone daemon cannot decide. It reports an error, so that the caller's failure mode applies.
+    /// The daemon runs standalone (without a cluster) and cannot decide. The error makes Envoy apply its own
+    /// failure mode.
     pub fn answer(
         &self,
         request: metadata::SentRequest<'_>,
@@ -79,7 +84,8 @@ impl Dialect {
             });
         }
         let explanation = verdict.explanation.as_ref().filter(|_| !options.shadow_mode);
-        // Quorate's own headers already include the reason for a fault.
+        // If an outage caused the verdict, name it in a header, unless Quorate's own headers are sent and
+        // already do.
         let fault = verdict.fault().filter(|_| !options.shadow_mode && !options.own_headers);
         let reason = fault.map(|fault| header((Header::Reason.name().into(), fault.into())));
         Ok(RateLimitResponse {
@@ -140,7 +146,8 @@ fn reset_seconds(limit: &LimitVerdict) -> i64 {
     limit.retry_after.unwrap_or(limit.reset).ceil_seconds().max(1)
 }
 
-/// Envoy's unit for a period. Other lengths are `Unknown`, and Envoy then reports the limit without a window.
+/// Envoy's time unit for a limit's period. A period without such a unit is `Unknown`, and Envoy then reports
+/// the limit without a window.
 pub fn wire_unit(period: Period) -> WireUnit {
     let seconds = period.seconds();
     let same = |unit: &Unit| period == Period::Calendar(*unit) || unit.seconds() == seconds;

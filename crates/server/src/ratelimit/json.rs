@@ -18,7 +18,7 @@ use quorate_quota::verdict::Verdict;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
-/// `envoy.type.v3.RateLimitUnit`, from 1 on.
+/// The units of `envoy.type.v3.RateLimitUnit`, in the order of their numbers, starting at 1.
 const UNITS: [Unit; 6] = [Unit::Second, Unit::Minute, Unit::Hour, Unit::Day, Unit::Month, Unit::Year];
 
 #[derive(Deserialize)]
@@ -56,6 +56,7 @@ struct JsonLimit {
     unit: JsonUnit,
 }
 
+/// An unsigned integer, written as a JSON number or as a string.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(try_from = "Json")]
 struct Amount(u64);
@@ -160,6 +161,7 @@ fn status(status: &DescriptorStatus) -> Json {
     ])
 }
 
+/// A JSON object without the fields that have protobuf's default values.
 fn message<const N: usize>(fields: [(&str, Json); N]) -> Json {
     let defaults = [Json::Null, json!(0), json!(""), json!([])];
     fields.into_iter().filter(|(_, value)| !defaults.contains(value)).collect()

@@ -8,7 +8,8 @@ use serde_json::{Map, Value as Json, json};
 /// A request's domain, descriptors and `hits_addend`, as they were sent.
 pub type SentRequest<'a> = (&'a str, &'a [Descriptor<'a>], u32);
 
-/// The field `metadata`, merged from the limits that are not exceeded. `None` if they have no metadata.
+/// A struct whose one field, `metadata`, merges the configured metadata of the limits that the request has
+/// not exceeded. `None` if those limits have none.
 pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
     let passed = verdict.limits.iter().filter(|limit| limit.allowed && !limit.unlimited);
     let objects =
@@ -20,7 +21,7 @@ pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
     Some(to_struct([("metadata".to_owned(), Json::Object(merged))]))
 }
 
-/// Like [`of_limits`], with the request's domain, descriptors and cost.
+/// Like [`of_limits`], and also echoes the request's domain, descriptors and cost.
 pub fn of_request((domain, descriptors, hits_addend): SentRequest<'_>, verdict: &Verdict) -> Struct {
     let fields = [("domain", json!(domain)), ("descriptors", descriptors.iter().map(echo).collect())];
     let fields = fields.into_iter().chain((hits_addend != 0).then(|| ("hitsAddend", json!(hits_addend))));

@@ -14,13 +14,15 @@ use tokio::time::timeout;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 const COUNTERS: [&str; 4] = ["total_hits", "within_limit", "over_limit", "shadow_mode"];
 
-/// A limit's name in statistics and in `/rlconfig`: `domain.key_value.key`.
+/// The name of a policy's limit in statistics and in `/rlconfig`, in envoyproxy/ratelimit's form
+/// `domain.key_value.key`.
 pub(super) fn full_key(policy: &Policy) -> String {
     let Some(rule) = &policy.gateway else { return policy.name.to_string() };
     rule.full_key(&policy.domain).replace(char::is_control, "_")
 }
 
-/// The sources of a daemon's statistics.
+/// Reads the hit counters of a daemon's limits: per policy from `core`, and per descriptor value from
+/// `values`.
 #[derive(Clone)]
 pub(super) struct Stats {
     pub(super) core: Arc<Core>,
@@ -53,7 +55,7 @@ impl Stats {
         text
     }
 
-    /// Sums the hits of all keys in the same `group`.
+    /// Sums the hits of all limits by group. `group` maps a limit's statistics name to the name of its group.
     fn hits_by(&self, group: impl Fn(String) -> String) -> BTreeMap<String, Hits> {
         let mut sums = BTreeMap::<_, Hits>::new();
         let mut add = |key: &str, hits| sums.entry(group(sanitize(key))).or_default().add(hits);
@@ -74,7 +76,8 @@ fn counts(Hits { admitted, denied, shadowed }: Hits) -> [u64; 4] {
     [total, admitted.saturating_sub(shadowed), denied.saturating_add(shadowed), shadowed]
 }
 
-/// Replaces statsd's separators, and the dots of IPv4 addresses, which would otherwise separate keys.
+/// Makes a name safe for statsd: replaces its separators with `_`. The dots of an IPv4 address are replaced
+/// too, since they would split the name into parts.
 fn sanitize(key: &str) -> String {
     let key = key.replace(|c: char| c.is_control() || c == ':' || c == '|', "_");
     let is_digit = |c: char| c.is_ascii_digit();
@@ -95,15 +98,16 @@ fn sanitize(key: &str) -> String {
     parts.join(".")
 }
 
-/// The Prometheus labels for a key. The default mappings of envoyproxy/ratelimit and Envoy Gateway keep its
-/// first three parts.
+/// The Prometheus labels for a dotted statistics name. Only its first three parts are kept, as in the default
+/// mappings of envoyproxy/ratelimit and Envoy Gateway.
 fn labels(key: &str) -> String {
     let escaped = key.replace('\\', r"\\").replace('"', "\\\"");
     let labels = ["domain", "key1", "key2"].into_iter().zip(escaped.split('.'));
     labels.map(|(name, value)| format!("{name}=\"{value}\"")).collect::<Vec<_>>().join(",")
 }
 
-/// Sends the counters' increases after each interval, and once more when the server stops.
+/// Sends each counter's increase to the statsd `server` after each interval, and once more when the daemon
+/// stops.
 pub(super) async fn push(
     stats: Stats,
     (server, interval): (String, Duration),

@@ -1,4 +1,6 @@
-//! Counts hits by descriptor value, for limits with `detailed_metric` or `value_to_metric`.
+//! Counts hits by descriptor value, for the limits that have envoyproxy/ratelimit's option `detailed_metric`
+//! or `value_to_metric`. Hits are counted under a statistics *name* that includes the values, such as
+//! `domain.tenant_42`.
 
 use super::metadata::SentRequest;
 use quorate_quota::policy::GatewayRule;
@@ -9,14 +11,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The most names that are counted, since callers choose the values. Hits of further or longer names count
-/// under their limit's own name.
+/// The most statistics names that are counted separately. The bound is needed because callers choose the
+/// values in them. Hits of further names, or of too long ones, count under their limit's name without values.
 const NAMES_MAX: usize = 10_000;
 const NAME_BYTES_MAX: usize = 1_024;
-/// A full table forgets the names that had no hit for this long.
+/// Once the table holds [`NAMES_MAX`] names, it forgets those that have had no hit for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(600);
 
-/// The hits of one name.
+/// The hits (tokens that requests asked for) that are counted under one statistics name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hits {
     pub(super) admitted: u64,
@@ -35,7 +37,7 @@ impl Hits {
 
 type HitsByName = HashMap<Arc<str>, (Hits, Instant)>;
 
-/// The hits of each name, and the time of its last one.
+/// The hit counters of each statistics name, with the time of its last hit.
 #[derive(Debug, Default)]
 pub struct ValueStats {
     table: Mutex<HitsByName>,
@@ -47,7 +49,8 @@ impl ValueStats {
         Self { table: Mutex::default(), redaction }
     }
 
-    /// Counts a request's hits. Like a policy's metrics, leaves out a request that only another limit denied.
+    /// Counts a request's hits for each of its limits. As in a policy's metrics, a limit counts nothing if it
+    /// allowed the request and another limit denied it.
     pub(super) fn count(&self, (domain, descriptors, hits_addend): SentRequest<'_>, verdict: &Verdict) {
         for limit in verdict.limits.iter().filter(|l| !l.unlimited && (verdict.allowed || !l.allowed)) {
             let rule = limit.gateway.as_deref().filter(|rule| rule.has_value_stats());
@@ -69,8 +72,8 @@ impl ValueStats {
         }
     }
 
-    /// The statistics name of a descriptor with a limit override. No rule applies to it, so the name has all
-    /// its values.
+    /// The statistics name of a descriptor for which Envoy has sent the limit itself. No configured rule
+    /// applies to such a descriptor, so the name includes all its values.
     fn override_name(&self, domain: &str, entries: &[(&str, &str)]) -> String {
         entries.iter().fold(domain.to_owned(), |name, (key, value)| match value.is_empty() {
             true => format!("{name}.{key}"),
@@ -78,6 +81,8 @@ impl ValueStats {
         })
     }
 
+    /// The statistics name of a descriptor that matches `rule`. It includes only the values that the rule
+    /// asks for.
     fn name(&self, domain: &str, rule: &GatewayRule, entries: &[(&str, &str)]) -> String {
         rule.path.iter().zip(entries).fold(domain.to_owned(), |name, (level, (key, value))| {
             if level.value_in_stats && !value.is_empty() {
@@ -88,6 +93,7 @@ impl ValueStats {
         })
     }
 
+    /// Adds `hits` under `name`, or under `limit_name` if the name is too long or the table is full.
     fn add(&self, name: String, limit_name: impl FnOnce() -> String, hits: Hits) {
         let (now, mut table) = (Instant::now(), self.lock());
         let fits = name.len() <= NAME_BYTES_MAX && (table.len() < NAMES_MAX || table.contains_key(&*name));
@@ -101,7 +107,7 @@ impl ValueStats {
         entry.1 = now;
     }
 
-    /// Returns all names, and then makes room in a full table.
+    /// Returns the hits of all names. If the table is full, then drops the idle names to make room.
     pub(super) fn read(&self) -> Vec<(Arc<str>, Hits)> {
         let (now, mut table) = (Instant::now(), self.lock());
         let all = table.iter().map(|(name, (hits, _))| (Arc::clone(name), *hits)).collect();

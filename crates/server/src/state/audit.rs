@@ -1,4 +1,5 @@
-//! The JSON types of `/v1/audit`. Amounts are whole tokens, and times are in RFC 3339.
+//! The JSON types of `/v1/audit`, which lists the buckets whose remaining tokens differ from their limit
+//! minus their usage. Amounts are whole tokens, and times are in RFC 3339.
 
 use super::unit::UnitState;
 use schemars::JsonSchema;

@@ -1,4 +1,5 @@
-//! The admin types that describe one bucket.
+//! The admin API's JSON types that describe one bucket: its level, its leases, and its *ledger*, which
+//! records who holds which part of its pool. A micro-token is a millionth of a token.
 
 use super::sharing::TenantState;
 use super::unit::UnitState;

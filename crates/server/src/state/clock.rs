@@ -1,4 +1,5 @@
-//! The admin types for the regions' wall clocks, and for the result of setting cluster time back.
+//! The admin API's JSON types for the regions' wall clocks, and for setting cluster time back. *Cluster time*
+//! is the wall-clock time that a majority of the regions agrees on.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,7 @@ pub struct TimeSetBack {
     pub rows_marked: u64,
 }
 
-/// An amount of time in its two largest units, such as `2 h 5 min`.
+/// Formats a duration in its two largest units, such as `2 h 5 min`.
 #[must_use]
 pub fn span_text(ms: i64) -> String {
     let seconds = ms.unsigned_abs().saturating_add(500) / 1_000;
@@ -52,7 +53,7 @@ pub fn span_text(ms: i64) -> String {
     if named.is_empty() { "0 s".into() } else { named.join(" ") }
 }
 
-/// A wall clock's offset in words, such as `2 h behind`.
+/// Formats a wall clock's offset from cluster time, such as `2 h behind`.
 #[must_use]
 pub fn offset_text(ms: i64) -> String {
     format!("{} {}", span_text(ms), if ms < 0 { "behind" } else { "ahead" })

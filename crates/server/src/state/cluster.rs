@@ -1,5 +1,8 @@
-//! The cluster-wide part of [`DaemonState`](super::DaemonState), and the reports that regions exchange to
-//! build it.
+//! The cluster-wide part of [`DaemonState`](super::DaemonState), and the status queries and reports that
+//! regions exchange to build it.
+//!
+//! A *peer* is another region. A region's *store* is where it keeps its buckets: Redis, or memory. A
+//! micro-token is a millionth of a token.
 
 use super::bucket::{LeaseState, LedgerState};
 use quorate_quota::amount::{Scale, Tokens};
@@ -55,7 +58,7 @@ pub struct Degradation {
 }
 
 impl Degradation {
-    /// The `cause` for a region that can get no leases.
+    /// The `cause` if the region lacks a Raft quorum, and so can get no leases.
     pub const QUORUM: &str = "quorum";
 }
 
@@ -316,42 +319,47 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StatusQuery {
-    /// Requests a [`PeerReport`].
+    /// Requests the region's status and traffic: a [`PeerReport`].
     Report,
-    /// Requests a [`PeerBucket`].
+    /// Requests one bucket's level in the region: a [`PeerBucket`].
     Bucket {
         /// The policy's name.
         policy: String,
         /// The bucket's id, in hex.
         bucket: String,
-        /// The revision of the customers that the answer must be based on.
+        /// The asked region first waits until its table of customers has reached this revision.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         revision: Option<u64>,
     },
-    /// Requests a customer's denials of the last hour.
+    /// Requests the counts of a customer's denied requests in the last hour.
     Denials {
         /// The customer's id.
         customer: u64,
-        /// Always true. Without it, 0.7.0 leaves out the details, and the denials by shared limits.
+        /// Always true. Without this flag, a region on release 0.7.0 leaves out the details, and the denials
+        /// by limits that customers share.
         detailed: bool,
     },
-    /// Requests a customer's denials in a range of minutes since the Unix epoch, without the minute `to`.
+    /// Requests the counts of a customer's denied requests from the minute `from` up to, but excluding, the
+    /// minute `to`. Minutes count from the Unix epoch.
     DenialsWithin { customer: u64, from: i64, to: i64, detailed: bool },
-    /// Requests the customers with the most denied requests in the last 24 hours, with the names of free
-    /// users.
+    /// Requests the tenants with the most denied requests in the last 24 hours. Tenants that are not
+    /// registered as customers come with their names.
     MostDeniedRequests,
-    /// Requests how far buckets have drifted from their counts of usage in the region's store.
+    /// For the audit: requests by how many tokens each bucket's level in the region's store disagrees with
+    /// its recorded usage.
     Books {
         /// Pairs of a policy's id and a bucket's id in hex.
         buckets: Vec<(u32, String)>,
     },
-    /// Requests the busiest tenants of a shared bucket, given its policy's id and the bucket's id in hex.
+    /// Requests the busiest tenants of a bucket that many tenants share, given the policy's id and the
+    /// bucket's id in hex.
     Tenants { policy: u32, bucket: String },
-    /// Requests the recent demand of the busiest buckets of the policies with these names.
+    /// Requests the recent demand for tokens in the busiest buckets of the named policies.
     Demand { policies: Vec<String> },
-    /// Requests denials by bucket, and the peaks of the busiest.
+    /// Requests the counts of denied requests by bucket, and the peak demand of the busiest buckets.
     BucketDenials(super::DenialSelection),
-    /// Asks whether the region's denials by bucket name the customer with this id, under one of these keys.
+    /// Asks whether the region's records of denied requests mention the customer with this id, as the value
+    /// of one of these attribute `keys`.
     RecordsName { customer: u64, keys: Vec<Arc<str>> },
 }
 
@@ -363,10 +371,11 @@ pub struct PeerReport {
     pub region: RegionReport,
     /// Traffic by policy; only the busiest policies if there are too many.
     pub policies: BTreeMap<String, RateState>,
-    /// The policies whose whole traffic is covered by [`Self::buckets`].
+    /// The names of the policies for which [`Self::buckets`] covers all traffic, with no bucket left out.
     pub complete: Vec<String>,
     /// The region's busiest buckets.
     pub buckets: Vec<PeerHotBucket>,
+    /// The region's rates of admitted and denied requests.
     pub requests: Option<RequestRates>,
 }
 
@@ -381,38 +390,40 @@ pub struct PeerHotBucket {
     pub policy: String,
     /// The bucket's id, in hex.
     pub bucket: String,
-    /// See [`HotBucket::what`].
+    /// The bucket's description, such as `tenant=42`. See [`HotBucket::what`].
     pub what: String,
-    /// See [`HotRegion::admitted`].
+    /// The admitted rate, in thousandths of a token per second.
     pub admitted: u64,
-    /// See [`HotRegion::denied`].
+    /// The denied rate, in thousandths of a token per second.
     pub denied: u64,
-    /// See [`HotRegion::remaining`].
+    /// The remaining whole tokens that the latest decision reported.
     pub remaining: u64,
-    /// The bucket in the region's store; `None` if the store did not answer.
+    /// The bucket's level, rate and capacity in the region's store; `None` if the store did not answer.
     pub holds: Option<PeerBucket>,
 }
 
-/// A bucket as a region's store holds it.
+/// One bucket's level, refill rate and capacity, as read from one region's store (its Redis, or memory).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PeerBucket {
-    /// Micro-tokens.
+    /// The tokens in the bucket, in micro-tokens.
     pub level: i64,
-    /// Micro-tokens per second.
+    /// The refill rate, in micro-tokens per second.
     pub rate: i64,
     /// The capacity, in micro-tokens.
     pub cap: i64,
-    /// For a pooled sliding limit, the milliseconds until the oldest admission stops counting.
+    /// For a sliding-window limit with a pool: the milliseconds until the oldest admitted request leaves the
+    /// window.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_free_ms: Option<i64>,
-    /// The micro-tokens of a quota's overdraft that `level` lacks, because the store has lost its data.
+    /// The micro-tokens of a quota's overdraft that are missing from `level`, because the store has lost its
+    /// data. The overdraft is the region's allowance above the limit in `approximate` mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost_overdraft: Option<i64>,
 }
 
 impl PeerBucket {
-    /// Converts amounts that were read in this `scale` to micro-tokens.
+    /// Converts the amounts from the store's unit, `scale`, to micro-tokens.
     #[must_use]
     pub fn shown(self, scale: Scale) -> Self {
         let shown = |amount| scale.shown(Tokens(amount)).0;

@@ -1,4 +1,8 @@
 //! The JSON types of `/v1/customers`, `/v1/usage` and top-ups. Times are in RFC 3339.
+//!
+//! A *customer* is a tenant that is registered with a plan, its own limits or prepaid credit. Any other
+//! tenant is a *free user*. A *top-up* adds tokens to a quota or to credit. A usage *row* has what one bucket
+//! has used in one window, and a *gap* is a period for which usage may be missing.
 
 use super::unit::UnitState;
 use schemars::JsonSchema;
@@ -159,7 +163,7 @@ pub struct DenialCount {
 }
 
 impl DenialCount {
-    /// The number of denied requests in these `rows`, counting each request once.
+    /// The number of denied requests in these counts. A request that several limits denied is counted once.
     #[must_use]
     pub fn requests(rows: &[Self]) -> u64 {
         rows.iter().fold(0, |sum, row| sum.saturating_add(row.count.saturating_sub(row.repeats)))

@@ -1,4 +1,5 @@
-//! The admin types that say who was limited and why, and whom a shadow policy would have denied.
+//! The JSON types of `/v1/denials`, which says whose requests were denied and why. A *shadow* policy only
+//! observes: its denials are the requests that it would have denied.
 
 use super::unit::UnitState;
 use schemars::JsonSchema;
@@ -25,7 +26,7 @@ pub struct DenialReport {
 }
 
 impl DenialReport {
-    /// The reason of a shadow policy's denials.
+    /// The `reason` of the requests that a shadow (observe-only) policy would have denied.
     pub const WOULD_DENY: &str = "would_deny";
 }
 
@@ -81,15 +82,16 @@ pub struct BucketPeak {
     pub unit: Option<UnitState>,
 }
 
-/// Which denials a region is asked for.
+/// The filter with which one region asks another for its counts of denied requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DenialSelection {
     /// The policy's id.
     pub policy: Option<u32>,
-    /// The bucket's id in hex, with or without its window.
+    /// A bucket's id in hex. For a quota, the id may or may not include the window.
     pub bucket: Option<String>,
-    /// A bucket must have a value from each list. The values are hashed, since they may be secrets.
+    /// Selects the buckets that have at least one attribute value from each list. The values are hashed,
+    /// since they may be secrets.
     pub values: Vec<Vec<u64>>,
-    /// The first and the last hour, since the Unix epoch.
+    /// The first and the last hour to include, counted from the Unix epoch.
     pub hours: (i64, i64),
 }

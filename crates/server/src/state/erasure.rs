@@ -1,4 +1,4 @@
-//! The JSON types of an erasure.
+//! The JSON response to erasing a customer's name from all data that the cluster keeps.
 
 use super::money::MoneyState;
 use schemars::JsonSchema;

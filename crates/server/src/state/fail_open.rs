@@ -1,4 +1,5 @@
-//! The answer of `/v1/fail-open`.
+//! The JSON types of `/v1/fail-open`. A fail-open *order* is an operator's instruction to one region: while
+//! cut off from the other regions, it admits requests beyond its own part of a limit.
 
 use super::rfc3339;
 use schemars::JsonSchema;

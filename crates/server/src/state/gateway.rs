@@ -1,4 +1,5 @@
-//! The admin types that describe the gateways which regions follow.
+//! The admin API's JSON type for a *gateway*: an Envoy-based proxy whose rate limit configuration a region
+//! reads, from a folder or over xDS, and turns into policies.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,7 @@ pub struct GatewayState {
 }
 
 impl std::fmt::Display for GatewayState {
-    /// Formats the line of `quorate status`.
+    /// Formats the gateway's line in the output of `quorate status`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:<16} {}, {} policies", self.region, self.origin, self.policies)?;
         if !self.version.is_empty() {

@@ -1,4 +1,4 @@
-//! The JSON types of `/v1/policies/history`.
+//! The JSON types of `/v1/policies/history`, which lists the past changes of the policies.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The JSON type of a dry run's estimate of whom a limit would deny.
+//! The JSON type in which a dry run of a policy change estimates which tenants the new limit would deny.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

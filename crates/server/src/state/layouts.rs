@@ -1,4 +1,5 @@
-//! The admin type for a quota whose new mode, reserve or weights take effect in a later window.
+//! The admin API's JSON type for a pending change of how a quota is divided among the regions. A new mode,
+//! reserve or set of weights takes effect only with a later window.
 
 use super::rfc3339;
 use schemars::JsonSchema;

@@ -1,4 +1,5 @@
-//! The admin type that says what a change of policies does to the customers' money.
+//! The admin API's JSON type for the money that a change puts *at stake*: customers' credit or limits that it
+//! would void, give away, charge twice or lower.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,13 +24,17 @@ pub struct MoneyState {
 }
 
 impl MoneyState {
+    /// The `effect` if customers lose the tokens.
     pub const VOIDED: &str = "voided";
+    /// The `effect` if customers get the tokens for nothing.
     pub const GIVEN_AWAY: &str = "given_away";
+    /// The `effect` if customers pay the tokens on top of their plan.
     pub const DOUBLED: &str = "doubled";
+    /// The `effect` if customers get a lower limit.
     pub const LOWERED: &str = "lowered";
 
-    /// Whether these `stakes` come to more than `most` tokens. A stake whose amount is unknown (0) exceeds
-    /// every `most` but `u64::MAX`.
+    /// Whether the amounts of these effects on customers' money add up to more than `most` tokens. An unknown
+    /// amount (0) exceeds every `most` except `u64::MAX`.
     #[must_use]
     pub fn exceed(stakes: &[Self], most: u64) -> bool {
         let amount = |stake: &Self| if stake.amount == 0 { u64::MAX } else { stake.amount };

@@ -1,4 +1,5 @@
-//! The admin types that describe who shares a bucket, and which buckets are paused.
+//! The admin API's JSON types for the tenants that share one bucket, and for *paused* buckets, which a caller
+//! has blocked for a time.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The JSON types of the statements of prepaid credit.
+//! The JSON types of the monthly account statements of customers' prepaid credit.
 
 use super::UnitState;
 use schemars::JsonSchema;
@@ -51,7 +51,7 @@ pub struct CreditStatement {
 }
 
 impl CreditStatement {
-    /// The names of a statement's [amounts](Self::amounts).
+    /// The column names of a statement's [amounts](Self::amounts), in the same order.
     pub const AMOUNTS: [&str; 9] = [
         "opening",
         "bought",
@@ -70,7 +70,7 @@ impl CreditStatement {
         [opening, bought, granted, taken_back, spent, spent_dated, spent_bought, self.expired, self.closing]
     }
 
-    /// Its `values` on one line.
+    /// The bucket's attribute `values` as one line of `key=value` pairs.
     #[must_use]
     pub fn values_text(&self) -> String {
         Vec::from_iter(self.values.iter().map(|(key, value)| format!("{key}={value}"))).join(" ")

@@ -1,4 +1,5 @@
-//! A policy's `unit` in answers, and amounts as people read them.
+//! A policy's display unit, such as `$` for a million tokens, and the formatting of token amounts in that
+//! unit.
 
 use quorate_quota::amount::MICROS_PER_TOKEN;
 use quorate_quota::policy::{Policy, money};
@@ -21,7 +22,8 @@ impl UnitState {
         policy.unit().map(|unit| Self { symbol: unit.symbol.to_string(), per: unit.per })
     }
 
-    /// Formats millionths of a token. Leaves out the fraction, unless the amount is less than one token.
+    /// Formats an amount, given in millionths of a token, in this unit. Fractions of a token are left out,
+    /// unless the amount is less than one token.
     #[must_use]
     pub fn millionths(&self, millionths: impl Into<i128>) -> String {
         let (millionths, million) = (millionths.into(), i128::from(MICROS_PER_TOKEN));
@@ -34,7 +36,7 @@ impl UnitState {
     }
 }
 
-/// Whole `tokens` as money, or without a `unit` as the bare number.
+/// Formats whole `tokens` as money in `unit`, or as a bare number if there is no unit.
 #[must_use]
 pub fn amount_text(unit: Option<&UnitState>, tokens: impl Into<i128>) -> String {
     let tokens = tokens.into();

@@ -1,4 +1,7 @@
-//! The admin types for what quotas withhold, for giving that back, and for finishing an upgrade.
+//! The admin API's JSON types for withheld tokens, and for finishing an upgrade.
+//!
+//! A quota *withholds* tokens by counting them as spent when it no longer knows whether they were, such as
+//! after Redis has lost its data. An operator can *give them back*, at the risk that they are spent twice.
 
 use super::rfc3339;
 use super::unit::{UnitState, amount_text};
@@ -85,7 +88,7 @@ impl WithholdingState {
         amount_text(self.unit.as_ref(), tokens)
     }
 
-    /// Describes in words which tokens may be spent twice once the withheld part is given back.
+    /// Describes in words which tokens may be spent twice if an operator releases the withheld ones.
     #[must_use]
     pub fn risk(&self) -> String {
         let is_prepaid = self.until_ms.is_none();
@@ -96,7 +99,8 @@ impl WithholdingState {
         }
     }
 
-    /// A line of text for each plan, to print below the policy's line.
+    /// One line of text for each plan, with the tokens that are withheld from it, to print below the policy's
+    /// line.
     #[must_use]
     pub fn plan_lines(&self) -> String {
         let line = |WithheldOfPlan { plan, tokens, of }: &WithheldOfPlan| {

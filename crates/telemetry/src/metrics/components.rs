@@ -1,4 +1,5 @@
-//! The metrics of the store, the Raft leader and the pool. Each component holds a clone of its group.
+//! The metric groups of the store (Redis, or memory), the Raft leader, the pool and a region's replicas. Each
+//! of these components holds a clone of its group.
 
 use super::kinds::{Histogram, ReportedFamily, ReportedValue, family};
 use super::labels::{
@@ -15,20 +16,21 @@ use std::time::Duration;
 /// The metrics that the store records. Clones share their values.
 #[derive(Clone, Debug)]
 pub struct StoreMetrics {
+    /// The latency of calls to the store, indexed by [`StoreCall`].
     calls: [Histogram; 6],
     /// Worker threads whose circuit breaker is open, so that they bypass the store.
     pub breakers: Gauge,
     /// How often a circuit breaker has opened.
     pub breaker_opened: Counter,
-    /// Calls that were resent because Redis had lost them.
+    /// Calls that were sent again because Redis had lost their effect in a failover or restart.
     pub resent: Counter,
-    /// Requests in one call that takes tokens.
+    /// How many requests are batched into one store call that takes tokens.
     pub batch: Histogram,
-    /// The estimated number of this region's keys.
+    /// The estimated number of this region's keys in the store.
     pub keys: ReportedValue,
     /// The estimated size of this region's keys, in bytes.
     pub memory: ReportedValue,
-    /// Keys in Redis' database.
+    /// All keys in the Redis database, including those of other programs.
     pub redis_keys: ReportedValue,
     /// Bytes that Redis uses.
     pub redis_memory: ReportedValue,
@@ -77,9 +79,9 @@ impl StoreMetrics {
 /// The metrics that the Raft leader records. Clones share their values.
 #[derive(Clone, Debug)]
 pub struct RaftMetrics {
-    /// The time from closing an entry to applying it.
+    /// The time from finishing a Raft log entry's batch of operations to applying the entry.
     pub commit: Histogram,
-    /// Operations per entry.
+    /// How many operations are batched into one Raft log entry.
     pub operations: Histogram,
 }
 
@@ -95,25 +97,28 @@ impl RaftMetrics {
 /// The results of the periodic scan of the pool and this region's buckets. Clones share their values.
 #[derive(Clone, Debug)]
 pub struct PoolMetrics {
-    /// The largest fraction of any bucket's limit that the regions may hold.
+    /// The reserves and leases of all regions as a fraction of the limit, for the bucket where that fraction
+    /// is largest.
     pub committed: ReportedFamily<PolicyOf>,
-    /// Buckets whose ledger did not balance.
+    /// The number of buckets that grant no leases because their ledger (the record of who holds which part of
+    /// the pool) did not add up.
     pub frozen: ReportedFamily<PolicyLabel>,
-    /// A bucket's burst plus its allowed overshoot.
+    /// The most tokens that all regions together may admit from one bucket at once: its burst plus the
+    /// allowed overshoot.
     pub bound: ReportedFamily<PolicyLabel>,
-    /// A bucket's global rate.
+    /// The tokens per second that all regions together may admit from one bucket.
     pub bound_rate: ReportedFamily<PolicyLabel>,
-    /// The deepest overdraft of any bucket in this region.
+    /// The most tokens by which any bucket in this region is below zero.
     pub overdraft: ReportedFamily<PolicyLabel>,
-    /// The deepest overdraft that this region may use.
+    /// The most tokens by which a bucket in this region may go below zero.
     pub overdraft_bound: ReportedFamily<PolicyLabel>,
-    /// Buckets that have a ledger.
+    /// The number of buckets for which the pool keeps a ledger of leases.
     pub buckets: ReportedFamily<PolicyLabel>,
-    /// The burst of the buckets that have a ledger, by holder.
+    /// The summed burst of the buckets in the pool, split into reserved, leased and free parts.
     pub tokens: ReportedFamily<PolicyPart>,
-    /// The rate of the buckets that have a ledger, by holder.
+    /// The summed refill rate of the buckets in the pool, split into reserved, leased and free parts.
     pub rates: ReportedFamily<PolicyPart>,
-    /// Tokens that the pool can grant.
+    /// The tokens that the pool could lease out now.
     pub level: ReportedFamily<PolicyLabel>,
     /// The age of the oldest value in this group, in seconds.
     pub walk_age: Gauge<f64, AtomicU64>,
@@ -137,13 +142,17 @@ impl PoolMetrics {
     }
 }
 
-/// The metrics of a region with several daemons.
+/// The metrics of a region with several daemons: one *member* (its Raft node), and *replicas* that only
+/// answer callers.
 #[derive(Clone, Debug)]
 pub struct ReplicaMetrics {
+    /// The replicas that the member has heard from in the last five seconds.
     pub alive: Gauge,
+    /// How many of those replicas are ready.
     pub ready: Gauge,
     /// Requests that the member's replicas have allowed and denied.
     pub decisions: [Counter; 2],
+    /// On a replica: the seconds since its member last published an update.
     pub member_silence: Gauge<f64, AtomicU64>,
 }
 

@@ -9,21 +9,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+/// The number of finite bucket bounds in every histogram.
 const BOUNDS: usize = 14;
-/// Upper bounds of the latency buckets. An overflow bucket follows the last.
+/// The upper bounds of a latency histogram's buckets, in microseconds. An overflow bucket follows the last.
 const LATENCIES_US: [u64; BOUNDS] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 20_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000,
 ];
-/// Upper bounds of the size buckets.
+/// The upper bounds of a size histogram's buckets.
 const SIZES: [u64; BOUNDS] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024, 2_048, 4_096, 16_384];
-/// Threads spread their observations over this many shards.
+/// A sharded histogram has this many copies of its counters, so that threads rarely write to the same one.
 const SHARDS: usize = 8;
 
 /// A coarse, lock-free histogram. An observation costs two atomic additions, usually on memory that no other
 /// thread writes.
 ///
-/// The library's histogram has a lock, which would be the only one that all workers share.
+/// `prometheus-client`'s histogram has a lock, which would be the only lock that all worker threads share.
 #[derive(Clone, Debug)]
 pub struct Histogram {
     bounds: &'static [u64; BOUNDS],
@@ -46,7 +47,7 @@ impl Histogram {
         Self::new(&LATENCIES_US, 1e6, SHARDS)
     }
 
-    /// An unsharded latency histogram, for rare events or large families. Exported in seconds.
+    /// An unsharded latency histogram, for rare events or metrics with many label sets. Exported in seconds.
     #[must_use]
     pub fn unsharded_latencies() -> Self {
         Self::new(&LATENCIES_US, 1e6, 1)
@@ -112,7 +113,7 @@ thread_local! {
     static THREAD_SHARD: usize = NEXT_SHARD.fetch_add(1, Ordering::Relaxed);
 }
 
-/// A counter that stores micro-tokens and exports tokens.
+/// A counter that is increased in millionths of a token, and exported in tokens.
 #[derive(Clone, Debug, Default)]
 pub struct TokenCounter(Arc<AtomicU64>);
 
@@ -121,6 +122,7 @@ impl TokenCounter {
         self.0.load(Ordering::Relaxed) == 0
     }
 
+    /// The count in whole tokens, rounded down.
     pub fn whole(&self) -> u64 {
         self.0.load(Ordering::Relaxed) / 1_000_000
     }
@@ -239,7 +241,7 @@ impl EncodeLabelSet for Unlabelled {
     }
 }
 
-/// A family whose histograms `make` creates.
+/// An empty family of histograms. `make` creates the histogram of each new label set.
 pub(super) fn family<L: Clone + std::hash::Hash + Eq>(
     make: fn() -> Histogram,
 ) -> Family<L, Histogram, fn() -> Histogram> {

@@ -32,33 +32,33 @@ labels! {
     pub(super) OperationLabel { operation: &'static str }
     pub(super) LevelLabel { level: &'static str }
     pub(super) VersionLabel { version: &'static str }
-    /// Why a region is degraded.
+    /// The label for the cause of a region's degradation.
     pub CauseLabel {
         cause: &'static str
     }
-    /// A cap on memory.
+    /// The label for one of the limits on what a region keeps in memory, such as buckets or usage rows.
     pub CapLabel {
         cap: &'static str
     }
-    /// A file of certificates, by its key in the region file.
+    /// The label for a certificate file: its key in the daemon's configuration file.
     pub CertificateLabel {
         certificate: &'static str
     }
-    /// Another region.
+    /// The label for another region's name.
     pub RegionLabel {
         peer: String
     }
-    /// A policy.
+    /// The label for a policy's name.
     pub PolicyLabel {
         policy: String
     }
-    /// A policy and one dimension of its limit.
+    /// The labels for a policy and one dimension of its limit: burst or rate.
     pub PolicyOf {
         policy: String,
         /// `burst` or `rate`.
         of: &'static str
     }
-    /// One holder's share of a policy's buckets.
+    /// The labels for one part of a policy's buckets, and the region that holds that part.
     pub PolicyPart {
         policy: String,
         /// `reserve`, `leased` or `free`.
@@ -66,17 +66,18 @@ labels! {
         /// The region that holds the share, or empty if none does.
         holder: String
     }
-    /// A tenant's requests of one class to a shared limit, and what became of them.
+    /// The labels for one tenant's requests to a limit that many tenants share: their priority class and
+    /// their result.
     pub TenantResult { policy: String, class: String, tenant: String, result: &'static str }
-    /// A policy, and a version of all policies.
+    /// The labels for a policy, and the version of the policy set in which it last changed.
     pub PolicyVersion { policy: String, version: u64 }
     pub BucketLabel { policy: String, bucket: String }
-    /// A bucket and the result of requests to it.
+    /// The labels for a bucket and the result of requests to it.
     pub BucketResult {
         policy: String,
         /// The bucket id, in hex.
         bucket: String,
-        /// `admitted` or `denied`, or for a shadow `would_deny`.
+        /// `admitted` or `denied`, or `would_deny` for a shadow (observe-only) policy.
         result: &'static str
     }
 }
@@ -98,14 +99,16 @@ pub enum RequestOutcome {
     Refused,
 }
 
-/// The runtime checks of the global bound.
+/// The runtime self-checks that all regions together admit no more than a limit. A failure means a bug or
+/// damaged data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum InvariantCheck {
-    /// A bucket's ledger balances. The pool checks this when it applies an entry.
+    /// A bucket's reserved, leased and free parts add up to its limit. The pool checks this when it applies a
+    /// Raft log entry.
     Ledger,
     /// The regions together hold no more than a bucket's limit. The periodic scan of the pool checks this.
     Committed,
-    /// A bucket's level in the store stays within its overdraft.
+    /// A bucket's level in the store goes no further below zero than is allowed.
     Level,
     /// This region admits no more than a bucket's global limit.
     Admitted,
@@ -130,20 +133,20 @@ impl WaitOutcome {
     }
 }
 
-/// The store operations whose latency is measured.
+/// The kinds of call to the store (Redis, or memory) whose latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum StoreCall {
-    /// Requests take tokens.
+    /// Charges requests to their buckets.
     Take,
     /// The limiter asks which buckets exist, and how many the store holds.
     Known,
-    /// The lease loop stops using the capacity that it is about to return.
+    /// The region stops spending the leased tokens that it is about to return to the pool.
     Prepare,
-    /// The lease loop installs leases in buckets.
+    /// The region adds newly granted leases to its buckets.
     Install,
-    /// The session's heartbeat.
+    /// The daemon's periodic heartbeat to the store.
     Heartbeat,
-    /// The lease loop reads or confirms counts of usage.
+    /// The region reads its usage counters, or confirms that they have been reported.
     Usage,
 }
 

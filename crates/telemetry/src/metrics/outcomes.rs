@@ -1,4 +1,5 @@
-//! Separates the denials of tenants that are over their limit from the denials that a fault has caused.
+//! Counts a policy's decisions by outcome. It separates the denials of tenants that are over their limit from
+//! the denials that a fault, such as a Redis outage, has caused.
 
 use quorate_quota::verdict::Reason;
 use schemars::JsonSchema;
@@ -46,6 +47,7 @@ impl Outcomes {
         self.combine(more, u64::saturating_add)
     }
 
+    /// The decisions that were counted after the `earlier` reading of the same counters.
     pub(super) fn since(self, earlier: Self) -> Self {
         self.combine(earlier, u64::saturating_sub)
     }

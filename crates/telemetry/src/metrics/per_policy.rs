@@ -1,4 +1,5 @@
-//! Exports the counters of all policies, leaving out idle ones where there are many.
+//! Exports the per-policy counters to Prometheus. If there are many policies, those without traffic are left
+//! out.
 
 use super::labels::*;
 use super::policy::PolicyMetrics;
@@ -10,12 +11,12 @@ use quorate_quota::verdict::Reason;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// With at most this many policies, idle ones are exported too, since Prometheus' `increase()` misses the
-/// first value of a new series.
+/// With at most this many policies, those without traffic are exported too. That helps Prometheus'
+/// `increase()`, which misses the first value of a new series.
 pub(super) const IDLE_EXPORTED_MAX: usize = 100;
 
-/// A policy's counters for each mode that it has had. The counters of fallbacks and waits are shared between
-/// the modes.
+/// A policy's counters for each mode, such as `strict` or `split`, that the policy has had. The counters of
+/// fallbacks and waits are shared between the modes.
 type ByMode = Vec<(&'static str, PolicyMetrics)>;
 
 /// The counters of all policies, by name.
@@ -49,6 +50,7 @@ impl PolicyCounters {
         self.lock().remove(name);
     }
 
+    /// Whether there are so few policies that those without traffic are exported too.
     pub(super) fn exports_idle(&self) -> bool {
         self.lock().len() <= IDLE_EXPORTED_MAX
     }
@@ -66,15 +68,20 @@ impl PolicyCounters {
     }
 }
 
+/// The metrics that are exported for each policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Series {
     Decisions,
+    /// The number of decisions that waited for a lease.
     Waited,
     Cost,
+    /// The durations of waits for a lease.
     Waits,
+    /// The number of decisions that were made without the store.
     Fallbacks,
 }
 
+/// Encodes one per-policy metric for all policies.
 #[derive(Clone, Debug)]
 struct PolicyFamily {
     counters: PolicyCounters,

@@ -1,4 +1,7 @@
-//! The per-policy counters that the decision path updates.
+//! The per-policy counters that each rate limit decision updates.
+//!
+//! A *replica* is a further daemon of a region, which reports its counts to the region's main daemon. A
+//! *shadow* policy only observes: it admits the requests that it would deny.
 
 use super::kinds::{Histogram, TokenCounter};
 use super::labels::{ACTIONS, WAIT_OUTCOMES, WaitOutcome};
@@ -10,16 +13,22 @@ use quorate_quota::verdict::{LimitVerdict, Reason};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The counters of one policy, looked up once: counting is a few atomic additions.
+/// The counters of one policy. The limiter looks them up once, so counting a request takes only a few atomic
+/// additions.
 #[derive(Clone, Debug)]
 pub struct PolicyMetrics {
+    /// The allowed requests, indexed by [`Reason`].
     pub(super) allowed: [Counter; Reason::ALL.len()],
+    /// The denied requests, indexed by [`Reason`].
     pub(super) denied: [Counter; Reason::ALL.len()],
     /// The allowed and denied requests that waited for a lease.
     pub(super) waited: Counter,
+    /// The tokens of the allowed and of the denied requests.
     pub(super) cost: [TokenCounter; 2],
+    /// The decisions that were made without the store, by the policy's `on_store_failure` action.
     pub(super) fallbacks: [Counter; ACTIONS.len()],
-    /// `None` for policies without a pool, whose requests never wait.
+    /// The durations of waits for a lease, by outcome. `None` for policies without a pool, whose requests
+    /// never wait.
     pub(super) waits: Option<[Histogram; WAIT_OUTCOMES.len()]>,
     cursor: Arc<Mutex<OutcomeCursor>>,
 }
@@ -27,18 +36,19 @@ pub struct PolicyMetrics {
 /// What [`PolicyMetrics::take_outcomes`] remembers between its calls.
 #[derive(Debug, Default)]
 struct OutcomeCursor {
-    /// The counters at the last call.
+    /// This daemon's own counts at the last call.
     taken: Outcomes,
     /// The outcomes that replicas have reported since the last call.
     of_replicas: Outcomes,
     /// The sum of the outcomes that replicas have reported since this daemon started.
     all_of_replicas: Outcomes,
+    /// The requests that replicas have admitted only because the policy is a shadow.
     shadowed_by_replicas: u64,
 }
 
 impl PolicyMetrics {
-    /// Creates a policy's counters. Those without a `mode` label continue from the counters of its `previous`
-    /// mode.
+    /// Creates a policy's counters for a `mode`. If the policy had another mode before, the counters without
+    /// a `mode` label are shared with the `previous` ones.
     pub(super) fn new(mode: &str, previous: Option<&Self>) -> Self {
         let may_wait = mode != Mode::Split.name() && mode != UNLIMITED;
         let waits = || may_wait.then(|| WAIT_OUTCOMES.map(|_| Histogram::unsharded_latencies()));
@@ -53,7 +63,7 @@ impl PolicyMetrics {
         }
     }
 
-    /// Whether the policy has counted a request or a report.
+    /// Whether the policy has counted a request or reported usage.
     pub(super) fn has_traffic(&self) -> bool {
         let mut counters = self.allowed.iter().chain(&self.denied).chain(&self.fallbacks);
         counters.any(|counter| counter.get() > 0) || !self.cost[0].is_zero()
@@ -79,7 +89,7 @@ impl PolicyMetrics {
         self.cost[0].add(u64::try_from(cost.0).unwrap_or(0));
     }
 
-    /// Counts a verdict that `action` decided because the store failed.
+    /// Counts a decision that the policy's `on_store_failure` action made because the store (Redis) failed.
     pub fn fell_back(&self, action: OnStoreFailure) {
         let action = match action {
             OnStoreFailure::Allow => 0,
@@ -109,13 +119,14 @@ impl PolicyMetrics {
         self.cost.each_ref().map(TokenCounter::whole)
     }
 
-    /// The number of requests that passed only because the policy is a shadow.
+    /// The number of requests that passed only because the policy is a shadow (observe-only).
     #[must_use]
     pub fn shadowed(&self) -> u64 {
         self.allowed[Reason::Shadow as usize].get()
     }
 
-    /// The decisions since the last call, with those of replicas. `None` if there were none.
+    /// The counts of the decisions since the last call, including those that replicas have reported. `None`
+    /// if there were none.
     #[must_use]
     pub fn take_outcomes(&self) -> Option<Outcomes> {
         let (mut cursor, denied) = (self.cursor(), |reason: Reason| self.denied[reason as usize].get());
@@ -134,8 +145,8 @@ impl PolicyMetrics {
         Some(own.plus(std::mem::take(&mut cursor.of_replicas))).filter(|new| *new != Outcomes::default())
     }
 
-    /// Adds a replica's decisions to the next [outcomes](Self::take_outcomes). The replica exports its own
-    /// metrics for them.
+    /// Adds the decisions that a replica has reported to the next [outcomes](Self::take_outcomes). They are
+    /// not exported here, since the replica exports its own metrics.
     pub fn add_outcomes(&self, more: Outcomes) {
         let mut cursor = self.cursor();
         cursor.of_replicas = cursor.of_replicas.plus(more);
@@ -148,8 +159,8 @@ impl PolicyMetrics {
         cursor.shadowed_by_replicas = cursor.shadowed_by_replicas.saturating_add(requests);
     }
 
-    /// The requests that this daemon and its replicas have admitted and denied, and those that they would
-    /// have denied if the policy were no shadow.
+    /// The requests of this daemon and its replicas together: `[admitted, denied, shadowed]`. The last are
+    /// those that passed only because the policy is a shadow.
     #[must_use]
     pub fn requests_in_region(&self) -> [u64; 3] {
         let cursor = self.cursor();

@@ -1,4 +1,8 @@
 //! [`Metrics`], which registers, updates and encodes a daemon's metrics.
+//!
+//! A region's *store* is where it keeps its buckets: Redis, or memory. Its *member* is its main daemon, a
+//! Raft node, and *replicas* are further daemons that only answer callers. A *proposal* is an operation that
+//! a region submits to the Raft log.
 
 use super::components::{PoolMetrics, RaftMetrics, ReplicaMetrics, StoreMetrics};
 use super::kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter, family};
@@ -21,7 +25,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// The most distinct domain labels of [`Metrics::unmatched`].
+/// The most distinct values of the `domain` label in [`Metrics::unmatched`]. Further domains count as
+/// `other`.
 pub(super) const DOMAINS_MAX: usize = 100;
 
 /// All metrics of one daemon. Share it in an `Arc`.
@@ -29,15 +34,19 @@ pub(super) const DOMAINS_MAX: usize = 100;
 pub struct Metrics {
     registry: Registry,
     policies: PolicyCounters,
+    /// Tokens that were used but not charged, because their bucket's debt was at its limit.
     written_off: Family<PolicyLabel, TokenCounter>,
     unmatched: Family<DomainLabel, Counter>,
+    /// The domains that have a label of their own in `unmatched`.
     domains: Mutex<HashSet<Box<str>>>,
     bad_requests: [Counter; 3],
     timed_out: [Counter; 3],
     connections: [Gauge; 3],
     connections_refused: [Counter; 3],
     unauthenticated: [Counter; 3],
+    /// The latency of decisions, by protocol and then by outcome.
     decision: [[Histogram; 3]; 2],
+    /// Failed self-checks, indexed by [`InvariantCheck`].
     breaches: [Counter; 4],
     store_errors: Family<KindLabel, Counter>,
     proposals: Family<OutcomeLabel, Counter>,
@@ -50,6 +59,7 @@ pub struct Metrics {
     pub raft: RaftMetrics,
     pub pool: PoolMetrics,
     pub replicas: ReplicaMetrics,
+    /// Whether the metrics of Raft, the pool and leases are exported.
     is_member: bool,
     /// Tokens requested from the busiest buckets.
     pub hot_buckets: ReportedFamily<BucketResult>,
@@ -61,13 +71,14 @@ pub struct Metrics {
     pub peers_reachable: ReportedFamily<RegionLabel>,
     /// Round trips to other regions, in seconds.
     pub peer_rtt: ReportedFamily<RegionLabel>,
-    /// How many entries each follower's log lags behind the leader's.
+    /// How many entries each Raft follower's log lags behind the leader's.
     pub raft_follower_lag: ReportedFamily<RegionLabel>,
-    /// 1 while the store serves this daemon.
+    /// 1 while this daemon has a working session with its store.
     pub store_attached: Gauge,
-    /// Sessions begun with the store.
+    /// Sessions begun with the store. One begins when the daemon starts, and when the store has lost its
+    /// data.
     pub store_sessions: Counter,
-    /// Sessions that found the store without the region's earlier data.
+    /// How often the store was found to have lost the region's data.
     pub store_data_losses: Counter,
     /// Requests that are waiting for a lease.
     pub waiting: Gauge,
@@ -75,16 +86,16 @@ pub struct Metrics {
     pub lease_requests: Counter,
     /// The time from a lease request to its lease.
     pub lease_latency: Histogram,
-    /// Leases installed in buckets.
+    /// Granted leases that this region has added to its buckets in the store.
     pub leases_installed: Counter,
-    /// The time from a proposal of this region to its result.
+    /// The time from this region's submitting an operation to Raft until it has the result.
     pub proposal_latency: Histogram,
     pub raft_term: Gauge,
     /// 1 while this region is the leader.
     pub raft_leader: Gauge,
     /// Changes of leader that this region has seen.
     pub raft_leader_changes: Counter,
-    /// Index of the last entry.
+    /// The index of the last entry in this region's Raft log.
     pub raft_last: Gauge,
     /// Index of the last entry known to be committed.
     pub raft_committed: Gauge,
@@ -94,9 +105,9 @@ pub struct Metrics {
     pub raft_snapshot: Gauge,
     /// Committed entries that are still to be applied.
     pub raft_lag: Gauge,
-    /// Leader only: seconds since a quorum acknowledged it.
+    /// Leader only: the seconds since a quorum last acknowledged this leader.
     pub raft_quorum_age: ReportedValue,
-    /// Age of the Raft clock's newest stamp, in seconds.
+    /// The age of the newest timestamp that this region has applied from the Raft log, in seconds.
     pub raft_age: Gauge<f64, AtomicU64>,
     /// Version of the policies in force.
     pub policies_version: Gauge,
@@ -104,36 +115,44 @@ pub struct Metrics {
     unknown_costs: Counter,
     /// Entries in the table of customers.
     pub customers: Gauge,
-    /// Rows in the table of usage.
+    /// The number of usage rows that the cluster keeps: one for each bucket and window.
     pub usage_rows: Gauge,
-    /// Counts and rows of usage that the pool has refused or dropped early.
+    /// Usage counts that the pool has refused, and usage rows that it has dropped early.
     pub usage_dropped: Counter,
+    /// Requests that were admitted with an estimated cost, and that nobody settled in time.
     pub estimates_lapsed: Counter,
-    /// The end of the last gap in usage, in Unix seconds.
+    /// The end of the latest period for which usage may be missing, in Unix seconds.
     pub usage_gap: Gauge,
+    /// The periods of possibly missing usage that have no end yet, because a replica is silent.
     pub usage_open_gaps: Gauge,
+    /// 1 while the data directory was empty at the start, and Redis has not confirmed that no other daemon's
+    /// directory owns it.
     pub installation_unconfirmed: Gauge,
-    /// When the member last took its Redis back from another installation, in Unix seconds.
+    /// When this daemon last took its Redis back from a daemon with another data directory, in Unix seconds.
     pub redis_contested: Gauge,
-    /// For how many seconds usage has waited for room in a report.
+    /// For how many seconds the oldest usage count has waited to be reported to the Raft log.
     pub usage_backlog: Gauge,
-    /// Requests that were answered from the receipt of an earlier one.
+    /// Retries with a known request id, which got the earlier answer and were not charged again.
     pub retries_repeated: Counter,
-    /// Requests that were charged without the receipt that they asked for.
+    /// Requests that were charged without the receipt (the record for retries and settlement) that they asked
+    /// for.
     pub receipts_not_kept: Counter,
-    /// Summed charges and receipts that wait until the store is back.
+    /// The summed charges and the receipts that are held back during a store outage, to be written when the
+    /// store returns.
     pub deferred_charges: Gauge,
-    /// Requests whose charge was dropped because the deferred charges were at their limit.
+    /// Requests that went uncharged during a store outage, because the buffer of deferred charges was full.
     pub deferred_dropped: Counter,
     /// Requests that were denied without asking the store.
     pub denials_from_memory: Counter,
     /// 1 while no change of policies or regions is in progress.
     pub policies_settled: Gauge,
-    /// 1 while the gateway's newest configuration is not in force.
+    /// 1 while the newest configuration of the gateway (the proxy that supplies the policies) is not in
+    /// force.
     pub gateway_failing: Gauge,
-    /// Policies in which this region's gateway differs from the cluster.
+    /// The number of policies in which this region's gateway configuration differs from the policies in
+    /// force.
     pub gateway_differences: Gauge,
-    /// Buckets that the lease loop tracks.
+    /// The number of buckets whose demand and leases this region tracks.
     pub buckets: Gauge,
     /// 1 while the daemon is ready.
     pub ready: Gauge,
@@ -143,17 +162,25 @@ pub struct Metrics {
     pub capacity: ReportedFamily<CapLabel>,
     /// Free bytes on the disk under the data directory.
     pub data_dir_free: ReportedValue,
+    /// The seconds by which this daemon's wall clock is ahead of the time that the regions agree on.
     pub clock_offset: ReportedValue,
+    /// 1 while the cluster can still go back to an earlier release.
     pub upgrade_unfinished: Gauge,
+    /// The tokens per second that the busiest tenants ask for, get and yield of limits that they share.
     pub shared: ReportedFamily<super::TenantResult>,
+    /// The number of buckets that callers have blocked for a time.
     pub paused: ReportedFamily<super::PolicyLabel>,
+    /// When each policy was last added or changed, in Unix seconds.
     pub policy_changed: ReportedFamily<super::PolicyVersion>,
-    /// The part of each quota that is withheld, and until when.
+    /// The fraction of each quota that counts as spent only as a precaution, such as after a data loss.
     pub withheld: ReportedFamily<super::PolicyLabel>,
+    /// When each quota's withheld fraction is available again, in Unix seconds.
     pub withheld_until: ReportedFamily<super::PolicyLabel>,
-    /// The buckets whose books do not balance, and the tokens that they lack.
+    /// The number of buckets whose remaining tokens differ from their limit minus their usage.
     pub books_unbalanced: ReportedFamily<super::PolicyLabel>,
+    /// The tokens that the buckets in `books_unbalanced` lack together.
     pub books_withheld: ReportedFamily<super::PolicyLabel>,
+    /// The differences between a bucket's balance and its usage that this daemon has had corrected.
     pub books_mended: Counter,
     pub certificate_expiry: ReportedFamily<super::CertificateLabel>,
 }
@@ -165,13 +192,14 @@ impl Metrics {
         Self::register(region, false)
     }
 
-    /// Like [`Self::new`], but encodes nothing about Raft, the pool and leases.
+    /// Like [`Self::new`], for a daemon without a cluster. It exports nothing about Raft, the pool and
+    /// leases.
     #[must_use]
     pub fn of_standalone(region: &str) -> Self {
         Self { is_member: false, ..Self::new(region) }
     }
 
-    /// Like [`Self::of_standalone`], for a replica.
+    /// Like [`Self::of_standalone`], for a replica: a further daemon of a region, which only answers callers.
     #[must_use]
     pub fn of_replica(region: &str) -> Self {
         Self::register(region, true)
@@ -296,7 +324,8 @@ impl Metrics {
         self.policies.get_or_create(name, mode)
     }
 
-    /// Whether a policy with these counters has time series. Among many policies, idle ones have none.
+    /// Whether the policy with these counters is exported. If there are many policies, those without traffic
+    /// are not.
     #[must_use]
     pub fn exports(&self, policy: &PolicyMetrics) -> bool {
         policy.has_traffic() || self.policies.exports_idle()
@@ -380,22 +409,23 @@ impl Metrics {
         self.unauthenticated[protocol as usize].inc();
     }
 
-    /// Counts a failed store call.
+    /// Counts a failed call to the store, by `kind`: `unavailable`, `timeout` or `fenced`.
     pub fn store_error(&self, kind: &'static str) {
         self.store_errors.get_or_create(&KindLabel { kind }).inc();
     }
 
-    /// Counts a proposal by its outcome, such as `applied`, `refused` or `unknown`.
+    /// Counts an operation that this region submitted to Raft, by its outcome, such as `applied`, `refused`
+    /// or `unknown`.
     pub fn proposed(&self, outcome: &'static str) {
         self.proposals.get_or_create(&OutcomeLabel { outcome }).inc();
     }
 
-    /// Counts buckets that the limit on new buckets refused to create.
+    /// Counts buckets that were not created, because their caller has created too many or the store is full.
     pub fn new_buckets_refused(&self, count: usize) {
         self.new_buckets_refused.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
     }
 
-    /// Counts named costs that no matching policy charges.
+    /// Counts the names in a request's `costs` that no matching policy charges.
     pub fn unknown_costs(&self, count: usize) {
         self.unknown_costs.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
     }

@@ -135,7 +135,8 @@ table! {
     PROCESS_FDS_MAX: "process_max_fds", "Open files that this process may have";
 }
 
-/// The name prefixes of the metrics that only a member exports. A replica's zeros would set off alerts.
+/// The name prefixes of the metrics that only a member (a region's Raft node) exports. Other daemons would
+/// export zeros for them, which would set off alerts.
 const MEMBER_ONLY_PREFIXES: &[&str] = &[
     "quorate_raft_",
     "quorate_pool_",
@@ -159,11 +160,12 @@ const MEMBER_ONLY_PREFIXES: &[&str] = &[
 
 /// Whether a line of encoded metrics belongs to a metric that only members have.
 pub(super) fn is_member_only(line: &str) -> bool {
-    // A comment has the name as its third word.
+    // In a `# HELP` or `# TYPE` line, the metric's name is the third word.
     let name = if line.starts_with('#') { line.split(' ').nth(2).unwrap_or_default() } else { line };
     MEMBER_ONLY_PREFIXES.iter().any(|start| name.starts_with(start))
 }
 
+/// Registers `metric`, and returns a handle for updating it.
 pub(super) fn add<M: Metric + Clone>(registry: &mut Registry, info: MetricInfo, metric: M) -> M {
     registry.register(info.name, info.help, metric.clone());
     metric

@@ -1,5 +1,5 @@
-//! The kinds of requests that match no policy. A misspelt domain or key lifts every limit, and nothing else
-//! would show it.
+//! Counts the requests that match no policy, grouped by *kind*: their domain and set of keys. Such requests
+//! are not limited at all, so nothing else would reveal a misspelt domain or key.
 //!
 //! Callers choose domains and keys, so everything here is bounded. Values may be secret, and are never kept.
 
@@ -12,18 +12,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The most kinds that are kept, and the most that one process logs.
+/// The most kinds of unmatched request that are kept, and the most that one process logs.
 const KINDS_MAX: usize = 100;
-/// The most keys that a kind names.
+/// The most keys that are listed for one kind of unmatched request.
 const KEYS_MAX: usize = 8;
 /// The most characters that are kept of a domain.
 const DOMAIN_CHARS_MAX: usize = 128;
-/// A kind is shown for this long after its last request.
+/// A kind of unmatched request is reported for this long after its last request.
 const SHOWN_FOR: Duration = Duration::from_secs(300);
 
-/// A *kind* of unmatched request: all those with one domain and set of keys.
+/// The count of the unmatched requests that have one domain and set of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnmatchedKind {
+    /// A hash of the domain and the keys.
     id: u64,
     pub domain: String,
     /// The keys, as text for people to read.
@@ -33,6 +34,7 @@ pub struct UnmatchedKind {
     pub count: u64,
 }
 
+/// A daemon's counts of the requests that match no policy, by domain and set of keys.
 #[derive(Debug, Default)]
 pub struct UnmatchedRequests(Mutex<UnmatchedTable>);
 
@@ -40,6 +42,7 @@ pub struct UnmatchedRequests(Mutex<UnmatchedTable>);
 struct UnmatchedTable {
     /// The kinds by id, each with the time of its last request.
     seen: HashMap<u64, (UnmatchedKind, Instant)>,
+    /// How many kinds have been logged, up to [`KINDS_MAX`].
     logged: usize,
 }
 
@@ -63,7 +66,8 @@ impl UnmatchedRequests {
         kinds.insert(kind);
     }
 
-    /// The kinds that have lately matched none of the policies of this `version`, the most frequent first.
+    /// The kinds of request that have recently matched none of the policies of this `version`, the most
+    /// frequent first.
     #[must_use]
     pub fn recent(&self, version: u64) -> Vec<UnmatchedKind> {
         let kinds = self.lock();
@@ -74,7 +78,8 @@ impl UnmatchedRequests {
         recent
     }
 
-    /// Takes the counts since the last call, for a replica to send to its member.
+    /// Returns the counts since the last call, and resets them. A replica sends them to its region's main
+    /// daemon.
     #[must_use]
     pub fn take(&self) -> Vec<UnmatchedKind> {
         let mut kinds = self.lock();
@@ -84,7 +89,7 @@ impl UnmatchedRequests {
             .collect()
     }
 
-    /// Adds what a replica has counted and logged.
+    /// Adds the counts that a replica has sent. They are not logged here, since the replica has logged them.
     pub fn merge(&self, taken: Vec<UnmatchedKind>) {
         let mut kinds = self.lock();
         for kind in taken {

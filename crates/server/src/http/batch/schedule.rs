@@ -1,8 +1,9 @@
-//! Runs the calls of a batch side by side, so that they share their trips to Redis.
+//! Runs the calls of an HTTP batch request concurrently, so that they share round trips to Redis.
 //!
-//! A call may take several trips: to wait for a lease, or to let credit pay. A later call on the same bucket
-//! could overtake it meanwhile. So in a batch that keeps its order, a call starts only when all earlier calls
-//! on its buckets have ended. The answers are then those of calls made one after another.
+//! A call may take several round trips: it may wait for a lease, or fall back from a quota to prepaid credit.
+//! A later call on the same bucket could overtake it meanwhile. So in a batch that keeps its order, a call
+//! starts only when all earlier calls on its buckets have ended. The answers are then the same as if the
+//! calls had been made one after another.
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -17,16 +18,19 @@ use tokio::time::{Instant, timeout_at};
 /// queue for other requests.
 const RUNNING_MAX: usize = 128;
 
+/// How one call of a batch has ended.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CallOutcome<T> {
     Done(T),
-    /// The call was dropped, so that the others could be answered. It has charged nothing.
+    /// The call was dropped while it waited for a lease, so that the others could be answered. It has charged
+    /// nothing.
     Stalled,
     /// The call was dropped at the deadline.
     TimedOut,
 }
 
-/// Runs `start` for the index of each call, after all earlier calls that share one of its `buckets`.
+/// Runs a batch's calls, and returns their outcomes in order. `start(i)` begins call `i`, once all earlier
+/// calls that share one of `buckets[i]` have ended.
 ///
 /// With `stall`, the batch ends early if some calls have finished, no further one has finished for that long,
 /// and the rest only wait for leases.
@@ -60,12 +64,13 @@ pub async fn run<F: Future>(
     results.into_iter().map(|result| result.map_or_else(missing, CallOutcome::Done)).collect()
 }
 
-/// The calls that have not started, by their indices.
+/// The dependency graph of a batch's calls, which are identified by their indices.
 struct PendingCalls {
+    /// The calls that may start now.
     ready: VecDeque<usize>,
     /// For each call, how many earlier ones it still waits for.
     blockers: Vec<usize>,
-    /// For each call, the next one on each of its buckets.
+    /// For each call, the next call on each of its buckets.
     successors: Vec<SmallVec<[usize; 2]>>,
 }
 
@@ -86,6 +91,7 @@ impl PendingCalls {
         Self { ready, blockers, successors }
     }
 
+    /// Notes that call `index` has ended, which may make its successors ready.
     fn end(&mut self, index: usize) {
         for &next in &self.successors[index] {
             self.blockers[next] -= 1;
