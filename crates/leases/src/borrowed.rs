@@ -158,7 +158,7 @@ impl BorrowedBucket {
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
-        if let Some(reach) = pool.reach_knowing((policy, bucket, KnownCapacity::only(window)), raft_time, me)
+        if let Some(reach) = pool.reach_with_known_capacity((policy, bucket, KnownCapacity::only(window)), raft_time, me)
         {
             self.demand.set_reach(reach);
         }

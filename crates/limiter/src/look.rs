@@ -143,7 +143,7 @@ fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
     let stored = line.stored().filter(|_| line.policy.is_sole && line.kind == ChargeKind::TokenBucket);
     let leased = stored.map(|stored| stored.cap - line.shape().cap);
     view.with_lease = view.recent_reach().map(|reach| {
-        let empty = leased.map(|leased| reach.empty_on_its_way(leased, view.last_request));
+        let empty = leased.map(|leased| reach.empty_burst_in_transit(leased, view.last_request));
         reach.with_lease() - empty.unwrap_or_default()
     });
 }

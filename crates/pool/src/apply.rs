@@ -67,7 +67,7 @@ impl Pool {
         let mut rows_max = USAGE_ROWS_MAX;
         let ops = entry.ops.get(..APPLIED_OPS_MAX).unwrap_or(&entry.ops);
         for op in ops {
-            let nameless = self.without_erased(op);
+            let nameless = self.without_erased_names(op);
             let op = nameless.as_ref().unwrap_or(op);
             self.apply_op(self.without_wrong_times(op).as_ref().unwrap_or(op), rows_max, &mut applied);
             rows_max = match op {
@@ -76,7 +76,7 @@ impl Pool {
             };
         }
         self.book_estimates(&mut applied);
-        self.repay_after(ops, &mut applied);
+        self.repay_advances_after(ops, &mut applied);
         self.step_walks(&mut applied);
         if self.cluster.feature_level() >= ChangeNote::FEATURE_LEVEL {
             self.trail.start(self.limits.policies.version());
@@ -115,7 +115,7 @@ impl Pool {
             Op::RequestSlots(request) => self.request_slots(request, applied),
             Op::AckKept(ack) => self.ack_kept(ack),
             Op::OpenWindow(open) => self.open_short_window(open),
-            Op::RequestLease(request) => self.request_timed(request, None, applied),
+            Op::RequestLease(request) => self.request_timed_lease(request, None, applied),
             Op::RequestAllotment(request) => self.request_allotment(request, applied),
             Op::NameDataset { name, stopped_in } => self.name_dataset(name, *stopped_in),
             Op::DescribeDataset(describe) => self.describe_dataset(describe),
@@ -162,10 +162,10 @@ impl Pool {
             }
             Op::MakeDueChanges => self.make_due_changes(applied),
             Op::TopUp { top_up, kind, expires } => {
-                applied.note_idempotent(self.top_up(top_up, *kind, *expires))
+                applied.note_top_up_or_restart(self.top_up(top_up, *kind, *expires))
             }
             Op::Counted(counted) => self.note_counted(counted),
-            Op::Restart(restart) => applied.note_idempotent(self.restart(restart)),
+            Op::Restart(restart) => applied.note_top_up_or_restart(self.restart(restart)),
             Op::Resize(all) => {
                 all.iter().for_each(|resize| applied.acknowledged |= self.resize(resize).is_some())
             }
@@ -222,7 +222,7 @@ impl Pool {
 
 impl Applied {
     /// Records the outcome of a customer's top-up or restart. Each of those takes effect only once per id.
-    fn note_idempotent(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
+    fn note_top_up_or_restart(&mut self, outcome: Result<PolicyOutcome, CustomerRefusal>) {
         self.acknowledged |= outcome.is_ok();
         self.policies = Some(outcome.unwrap_or_else(|refusal| PolicyOutcome::Customers(Err(refusal))));
     }

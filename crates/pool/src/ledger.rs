@@ -83,7 +83,7 @@ impl Ledger {
             match record.extra.slots() {
                 Some(_) => record.advance_slots(capacity, raft_time.max(self.at)),
                 None if capacity.ends_permits_with_liveness() => {
-                    record.end_with_liveness(capacity, raft_time)
+                    record.end_permits_if_unreachable(capacity, raft_time)
                 }
                 None => {
                     record.note_liveness(capacity);
@@ -91,7 +91,7 @@ impl Ledger {
                         && !capacity.windowed
                         && !capacity.has_no_tokens()
                     {
-                        record.end_with_former_data(capacity);
+                        record.shorten_lost_leases(capacity);
                     }
                 }
             }
@@ -133,9 +133,9 @@ impl Ledger {
             (record.demand, record.need) = (Rate::ZERO, RegionNeed::owing(record.need.owed()));
             record.extra.set_mix(None);
         }
-        let has_forfeit = self.records.iter().any(|r| r.forfeit_since(now).is_some());
+        let has_forfeit = self.records.iter().any(|r| r.time_since_forfeit(now).is_some());
         let lacks_tokens = has_forfeit && self.level.tokens < self.free(capacity).1;
-        let explains_lack = |r: &LeaseRecord| lacks_tokens && r.forfeit_since(now).is_some();
+        let explains_lack = |r: &LeaseRecord| lacks_tokens && r.time_since_forfeit(now).is_some();
         self.records.retain(|r| r.obsolete_at(advisory_ttl) > now || in_debt(r) || explains_lack(r));
         self.records.shrink_to_fit();
         if self.frozen && self.records.is_empty() {
@@ -187,11 +187,11 @@ impl Ledger {
         let continues = same_epoch || record.epoch >= sender.since || planted(Bug::LeaseResumedAfterLoss);
         let mut expires = if record.state.live && continues { record.expires } else { now };
         if !continues && record.state.live {
-            record.orphan_beyond(RateAndBurst::NONE, record.expires);
+            record.orphan_all_except(RateAndBurst::NONE, record.expires);
             record.end();
         }
         if capacity.feature_level >= EXPLAINS_SHORTAGES
-            && record.forfeit_since(now).is_some()
+            && record.time_since_forfeit(now).is_some()
             && record.extra.orphan().is_none()
         {
             record.extra.set_orphan(Some(OrphanedLease::marker(record.expires.min(now))));

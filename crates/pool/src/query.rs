@@ -58,11 +58,11 @@ impl Pool {
         bucket: BucketId,
         raft_time: Micros,
     ) -> Option<(PoolCapacity<'_>, Ledger)> {
-        self.ledger_knowing(id, bucket, raft_time, KnownCapacity::default())
+        self.ledger_with_known_capacity(id, bucket, raft_time, KnownCapacity::default())
     }
 
     /// Like `ledger_at`, but uses what the caller has already worked out of the capacity (`known`).
-    pub(super) fn ledger_knowing<'a>(
+    pub(super) fn ledger_with_known_capacity<'a>(
         &'a self,
         id: u32,
         bucket: BucketId,

@@ -13,7 +13,7 @@ mod wire;
 
 pub use extension::RecordExtension;
 pub use occupancy::Occupancy;
-pub(super) use occupancy::SAVED_FOR;
+pub(super) use occupancy::SLOTS_SAVED_FOR_STARVED;
 pub use orphan::OrphanedLease;
 pub use reserve::CountedReserve;
 
@@ -264,7 +264,7 @@ impl LeaseRecord {
 
     /// Changes an allotment's balance by as much as the region's `reserve` has changed. The region's store
     /// does the same, so tokens that were spent stay spent.
-    pub(super) fn follow_reserve(&mut self, reserve: Tokens) {
+    pub(super) fn rebase_balance_on_reserve(&mut self, reserve: Tokens) {
         if let LeaseTenure::Allotment(counted) = &mut self.tenure
             && let Some(before) = counted.tokens()
         {
@@ -288,7 +288,7 @@ impl LeaseRecord {
 
     /// Whether the region holds any rate or burst under this record.
     #[must_use]
-    pub fn holds_any(&self) -> bool {
+    pub fn holds_rate_or_burst(&self) -> bool {
         (self.rate, self.burst) != Default::default()
     }
 
@@ -304,7 +304,7 @@ impl LeaseRecord {
     }
 
     /// Whether the region has booked a turn at the bucket that has not ended by `raft_time`.
-    pub(super) fn is_booked(&self, raft_time: Micros) -> bool {
+    pub(super) fn has_booked_turn(&self, raft_time: Micros) -> bool {
         self.turn_end().is_some_and(|end| end > raft_time)
     }
 
@@ -328,18 +328,18 @@ impl LeaseRecord {
         }
         let until = self.expires.max(lives.deadline(self.region, incarnation));
         let kept = self.kept;
-        let is_forfeit = self.holds_any() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
+        let is_forfeit = self.holds_rate_or_burst() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
         match fate {
             IncarnationFate::Kept if kept.is_any() => {
                 // Drop the unread tokens together with the burst that holds them. If they stayed on the
                 // record, the pool would take them for a refund and grant them again.
                 self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
                 let halved = RateAndBurst { rate: self.rate.percent(50), burst: self.burst.percent(50) };
-                self.orphan_beyond(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
+                self.orphan_all_except(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
                 return;
             }
             IncarnationFate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
-                self.orphan_beyond(RateAndBurst::NONE, until);
+                self.orphan_all_except(RateAndBurst::NONE, until);
                 self.extra.orphan_or_new().keep(kept, kept_until);
             }
             _ => {}
@@ -352,7 +352,7 @@ impl LeaseRecord {
 
     /// Brings forward the expiry of a token bucket's forfeited and orphaned leases, once the pool knows when
     /// the region's store stopped using its former leases.
-    pub(super) fn end_with_former_data(&mut self, capacity: &PoolCapacity<'_>) {
+    pub(super) fn shorten_lost_leases(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, region) = (capacity.liveness, self.region);
         if self.state.shortage == Shortage::Forfeit && self.timed_end().is_some() {
             self.expires = self.expires.min(lives.former_until(region));
@@ -364,7 +364,7 @@ impl LeaseRecord {
 
     /// Ends a timed lease of permits (concurrency slots) early if the region has become unreachable, or its
     /// liveness has lapsed, since it requested the lease.
-    pub(super) fn end_with_liveness(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
+    pub(super) fn end_permits_if_unreachable(&mut self, capacity: &PoolCapacity<'_>, raft_time: Micros) {
         let away = capacity.away_from(self.region).filter(|from| *from <= raft_time);
         let ends = away.into_iter().chain(capacity.liveness.lapsed_at(self.region));
         let lapsed = ends.filter(|at| self.requested_at < *at).min();
@@ -375,19 +375,19 @@ impl LeaseRecord {
 
     /// The time from the expiry of a forfeited (unreturned) lease to `raft_time`. `None` if the lease was not
     /// forfeited, or too long ago to explain why the pool lacks tokens.
-    pub(super) fn forfeit_since(&self, raft_time: Micros) -> Option<Micros> {
+    pub(super) fn time_since_forfeit(&self, raft_time: Micros) -> Option<Micros> {
         let since = (raft_time - self.expires).or_zero();
         (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
-    /// Like [`Self::forfeit_since`], but also considers an earlier lease of the region that ended unreturned.
-    pub(super) fn loss_since(&self, raft_time: Micros) -> Option<Micros> {
+    /// Like [`Self::time_since_forfeit`], but also considers an earlier lease of the region that ended unreturned.
+    pub(super) fn time_since_lease_loss(&self, raft_time: Micros) -> Option<Micros> {
         let earlier = self.extra.orphan().and_then(OrphanedLease::ended_at);
-        self.forfeit_since(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))
+        self.time_since_forfeit(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))
     }
 
     /// Shrinks the lease to `rest`, and counts the remainder as an orphaned lease `until` a Raft time.
-    pub(super) fn orphan_beyond(&mut self, rest: RateAndBurst, until: Micros) {
+    pub(super) fn orphan_all_except(&mut self, rest: RateAndBurst, until: Micros) {
         let orphaned = self.held().less(rest);
         // An empty lease must not extend an earlier orphaned lease.
         if orphaned.is_any() {
@@ -417,7 +417,7 @@ impl LeaseRecord {
 
     /// The Raft time from which the pool may drop this record.
     pub(super) fn obsolete_at(&self, advisory_ttl: Micros) -> Micros {
-        if self.tied_incarnation().is_some() && self.holds_any() {
+        if self.tied_incarnation().is_some() && self.holds_rate_or_burst() {
             return Micros::MAX;
         }
         let orphan = self.extra.orphan().map_or(Micros(i64::MIN), |orphan| orphan.until);

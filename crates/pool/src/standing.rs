@@ -26,7 +26,7 @@ mod kept;
 use super::entry::{AckKept, RegionId, StandingAsk};
 use super::ledger_map::LedgerMap;
 use holders::{BucketResizer, Holders};
-use kept::{KeptParts, kept_cover};
+use kept::{KeptStandingParts, kept_parts_apply_until};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -47,7 +47,7 @@ const SWEEP_TIME: Micros = Micros::seconds(600);
 const SWEEP_STEP_MAX: usize = 4_096;
 /// When memory is short, each request for a standing allotment visits this many buckets. It ends those of
 /// their allotments that no region has asked for within the last window.
-const SAVING_STEP: usize = 4;
+const LOW_MEMORY_SWEEP_STEP: usize = 4;
 /// The approximate memory for a bucket in which one region has a standing allotment. A kept part takes as
 /// much again.
 const BUCKET_BYTES: usize = 112;
@@ -61,7 +61,7 @@ pub(super) struct StandingAllotments {
     paused_until: Micros,
     /// The sweep resumes after this bucket.
     sweep_after: Option<BucketId>,
-    kept: KeptParts,
+    kept: KeptStandingParts,
 }
 
 /// [`StandingAllotments`] in snapshot format 10, which has no kept parts.
@@ -69,7 +69,7 @@ pub(super) type StandingV10 = (LedgerMap<Holders>, Covers, Micros, Option<Bucket
 
 impl From<StandingV10> for StandingAllotments {
     fn from((buckets, covers, paused_until, sweep_after): StandingV10) -> Self {
-        Self { buckets, covers, paused_until, sweep_after, kept: KeptParts::default() }
+        Self { buckets, covers, paused_until, sweep_after, kept: KeptStandingParts::default() }
     }
 }
 
@@ -90,7 +90,7 @@ impl Covers {
 
     /// Whether the kept parts of the region's standing allotments apply to the window.
     fn keeps(&self, region: RegionId, window: Window) -> bool {
-        window.start < kept_cover(self.of(region))
+        window.start < kept_parts_apply_until(self.of(region))
     }
 }
 
@@ -168,7 +168,7 @@ impl StandingAllotments {
         now: Micros,
     ) {
         let holders = if ask.saves_memory {
-            self.walk(SAVING_STEP, now, |bucket| bucket.retire(now - SHORT_WINDOW_MAX));
+            self.walk(LOW_MEMORY_SWEEP_STEP, now, |bucket| bucket.retire(now - SHORT_WINDOW_MAX));
             self.buckets.get_mut(&name)
         } else {
             self.buckets.get_or_insert_with(name, Holders::default)

@@ -42,7 +42,7 @@ impl LedgerWindow {
             let reserve = capacity.share_of(record.region).burst;
             ledger.level.tokens -= record.fit_lost_return(reserve);
             if capacity.has_layout() {
-                record.follow_reserve(reserve);
+                record.rebase_balance_on_reserve(reserve);
             }
         }
     }

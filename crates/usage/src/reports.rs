@@ -414,11 +414,11 @@ impl UsageReports {
             .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - USAGE_DELAY_MAX)
             .min(core.first_window_in_debt().map_or(Micros::MAX, |end| end - Micros(1)));
         let counted = spent_until(Policy::is_prepaid).filter(|_| !self.awaits_excess(core, now));
-        let counted = counted.filter(|until| region.pool().awaits_count(me, *until));
+        let counted = counted.filter(|until| region.pool().expiry_awaits_report(me, *until));
         let heard = spent_until(|_| true)
             .filter(|_| !self.store_resumed.is_within(estimates::CALLERS_HEARD_WITHIN, now));
         let heard =
-            heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().awaits_lapse(me, *until));
+            heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().has_estimate_due_to_lapse(me, *until));
         if !self.pace.has_more() && !is_partial {
             self.copies.keep_only(dataset_id, &counts);
         }

@@ -293,7 +293,7 @@ impl Inner {
         let stamp = stamp.unwrap_or(Stamp { term: pool.term(), raft_time: pool.raft_time() });
         let records_of = |id| pool.members().filter_map(move |member| pool.record(id, member.id));
         let has_ended = |record: &LeaseRecord| {
-            record.holds_any() && pool.cluster().lease_end(record) <= stamp.raft_time
+            record.holds_rate_or_burst() && pool.cluster().lease_end(record) <= stamp.raft_time
                 || record.extra.orphan().is_some_and(|orphan| orphan.until <= stamp.raft_time)
         };
         let later = buckets.iter().copied().flat_map(records_of).any(has_ended).then(|| {

@@ -489,7 +489,7 @@ impl<'a> RatePlanner<'a> {
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
         // Keep the burst that holds the tokens which have just arrived for waiting requests.
         let awaited = self.input.state.waiting().min(self.input.state.level);
-        let above = self.burst - view.due_of_rest.min(needed).max(self.useful_burst_min()).max(awaited);
+        let above = self.burst - view.attainable_fair_burst.min(needed).max(self.useful_burst_min()).max(awaited);
         // Limit the tolerated excess, since a small part of this lease may be a large part of the share of a
         // region with low demand.
         let noticed_elsewhere =

@@ -113,7 +113,7 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
 /// The funds of a quota on which other regions are in debt. This region may already have returned more tokens
 /// than that debt, in a lease request that the pool has yet to answer.
 fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) -> Funds {
-    let beyond_debt = |reach: Reach| reach.balance_beside(allotted) + line.owed;
+    let beyond_debt = |reach: Reach| reach.balance_outside_store(allotted) + line.owed;
     match view.recent_reach().map(beyond_debt).filter(|tokens| tokens.is_positive()) {
         None => Funds { leasable: -line.owed, ..own },
         Some(stranded) if view.is_blocked => Funds { leasable: -line.owed, stranded, ..own },
@@ -151,7 +151,7 @@ fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Token
     let Some(reach) = view.reach() else { return Some(view.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
     // Other regions' usage reports may show their spending before their lease records do.
-    Some(if line.counter.is_some() { most.min(reach.balance_beside(allotted)) } else { most })
+    Some(if line.counter.is_some() { most.min(reach.balance_outside_store(allotted)) } else { most })
 }
 
 /// A guess of the tokens in the pool and in the other regions, for a region that is cut off and has never

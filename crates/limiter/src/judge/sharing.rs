@@ -38,7 +38,7 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswe
         Growth::AboveFloor(Box::new(AboveFloor { growth, floor: kept.floor, size, outside }))
     };
     // A region that already has its fair share of an overloaded bucket gets no more of the refill.
-    let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_left_to_others());
+    let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_rate_left_to_others());
     let own_growth = above(funds.own_growth.clone(), kept.size, kept.still_in_pool(stored.cap));
     let growth = match own_growth.time_for(kept.cost).filter(|_| has_share) {
         Some(_) => Growth::Never,

@@ -34,7 +34,7 @@ pub struct View {
     /// The pool's [level](Reach::level), or a recent copy of it.
     pub level: Option<Tokens>,
     /// The pool's level [plus the region's lease](Reach::with_lease). Leased capacity that is known to be [in
-    /// transit without tokens](Reach::empty_on_its_way) is subtracted.
+    /// transit without tokens](Reach::empty_burst_in_transit) is subtracted.
     pub with_lease: Option<Tokens>,
     /// The last copy of the pool's level, of any age, if the bucket's demand is tracked.
     pub old_level: Option<Tokens>,
@@ -217,7 +217,7 @@ impl View {
                 reach.moving(leased, self.last_request).or_zero()
             }
             Some(ReachReading { reach, age, .. }) => {
-                reach.after(age).claiming(self.least_claim).at_best(leased, self.last_request)
+                reach.after(age).claiming(self.least_claim).max_obtainable_tokens(leased, self.last_request)
             }
             None => Tokens::MAX,
         }

@@ -95,7 +95,7 @@ impl PoolView {
     /// On a member: the tokens that the region could get for a bucket by waiting for leases. `None` if the
     /// pool is busy or the limit is gone.
     pub fn reach(&self, policy: u32, bucket: BucketId, known: KnownCapacity<'_>) -> Option<Reach> {
-        self.read(|pool, now, me| pool.reach_knowing((policy, bucket, known), self.time_in(pool, now), me))?
+        self.read(|pool, now, me| pool.reach_with_known_capacity((policy, bucket, known), self.time_in(pool, now), me))?
     }
 
     /// The Raft time at which to read the pool. It stands still while the region is cut off, since the expiry
@@ -193,7 +193,7 @@ impl PoolView {
                 let reach = self.read(|pool, now, me| {
                     let has_moved = policy.differs_in_moves(|| pool.moves(policy.id));
                     let of = (policy.id, bucket, policy.known_in(window));
-                    (!has_moved).then(|| pool.reach_knowing(of, self.time_in(pool, now), me))?
+                    (!has_moved).then(|| pool.reach_with_known_capacity(of, self.time_in(pool, now), me))?
                 })??;
                 PoolCopy::of(reach.level(), Some(reach))
             }

@@ -28,7 +28,7 @@ use quorate_quota::amount::{Micros, Scale, Tokens};
 
 /// Only regions that sent a lease request this recently count for fair shares. An active region requests a
 /// few seconds' worth of tokens at a time.
-const ACTIVE_WINDOW: Micros = Micros::seconds(10);
+const ACTIVE_REQUESTER_TTL: Micros = Micros::seconds(10);
 
 /// How long the pool remembers tokens that waiting callers lacked and did not get. By then the callers have
 /// given up or the region has requested again.
@@ -178,7 +178,7 @@ fn share(
         return Tokens::ZERO;
     }
     let largest_cost = record.largest_cost;
-    let is_active = |r: &&LeaseRecord| r.demand.is_positive() && ledger.at - r.requested_at < ACTIVE_WINDOW;
+    let is_active = |r: &&LeaseRecord| r.demand.is_positive() && ledger.at - r.requested_at < ACTIVE_REQUESTER_TTL;
     let others = ledger.records.iter().filter(|r| r.region != region).filter(is_active).count();
     let amount = if others == 0 {
         let spike = spike_allotment(left, largest_cost);

@@ -26,7 +26,7 @@ use quorate_quota::bucket::{Incarnation, RateAndBurst};
 const CLAIM_TTL: Micros = Micros::millis(1_500);
 /// Rate that becomes free goes to a region only this soon after its lease request. Rate that is stranded in a
 /// partitioned region costs the others far more than stranded tokens.
-const SHARE_TTL: Micros = Micros::millis(700);
+const RATE_CLAIM_TTL: Micros = Micros::millis(700);
 /// A region's fair share of the rate is this percentage of its demand, if the pool has enough for all.
 const HEADROOM_PERCENT: i64 = 125;
 
@@ -149,9 +149,9 @@ fn serve_claims(
 ) -> Vec<RegionId> {
     let mut regions = vec![requester];
     let (free_burst, level) = (ledger.free(capacity).1.or_zero(), ledger.level.tokens);
-    let is_crowded = ledger.records.iter().any(|r| r.region != requester && is_claiming(ledger, r));
+    let is_crowded = ledger.records.iter().any(|r| r.region != requester && has_recent_request(ledger, r));
     let is_served = |record: &LeaseRecord| {
-        let is_open = record.tied_incarnation().is_some() && is_claiming(ledger, record);
+        let is_open = record.tied_incarnation().is_some() && has_recent_request(ledger, record);
         is_open && !ledger.frozen && !regions_to_skip.contains(&record.region)
     };
     let asked = |(record, due): (&LeaseRecord, Rate)| {
@@ -165,7 +165,7 @@ fn serve_claims(
                 (lacks + lacks).max(if lacks.is_positive() { level.percent(50) } else { lacks }).min(level)
             }
         };
-        let due = if awaits_share(ledger, record) { due } else { Rate::ZERO };
+        let due = if has_recent_rate_claim(ledger, record) { due } else { Rate::ZERO };
         if is_served(record) { wanted.max(burst_for(capacity, due) - record.burst).0 } else { 0 }
     };
     let dues = fair_rates(capacity, ledger.records.iter().map(|r| (r.region, r.region_demand())));
@@ -244,19 +244,19 @@ fn grant(record: &mut LeaseRecord, (rate, burst): (Rate, Tokens), tokens: Tokens
 }
 
 /// Whether the record's region asked so recently that it counts as connected.
-pub(crate) fn is_claiming(ledger: &Ledger, record: &LeaseRecord) -> bool {
+pub(crate) fn has_recent_request(ledger: &Ledger, record: &LeaseRecord) -> bool {
     ledger.at - record.requested_at < CLAIM_TTL
 }
 
 /// Whether the record's region asked so recently that the pool still grants it rate that becomes free.
-pub(crate) fn awaits_share(ledger: &Ledger, record: &LeaseRecord) -> bool {
-    ledger.at - record.requested_at < SHARE_TTL
+pub(crate) fn has_recent_rate_claim(ledger: &Ledger, record: &LeaseRecord) -> bool {
+    ledger.at - record.requested_at < RATE_CLAIM_TTL
 }
 
 /// The tokens that the record's region has recently requested and not been granted.
 pub(crate) fn unmet_claim(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     match record.tenure {
-        _ if !is_claiming(ledger, record) => Tokens::ZERO,
+        _ if !has_recent_request(ledger, record) => Tokens::ZERO,
         LeaseTenure::WithLiveness(_) => record.need.wanted().max(record.debt()),
         LeaseTenure::Timed(_) if record.state.waits() => record.largest_cost,
         LeaseTenure::Timed(_) | LeaseTenure::Allotment(_) => Tokens::ZERO,

@@ -15,7 +15,7 @@ use quorate_quota::amount::{Micros, Tokens};
 
 /// Refunded tokens go only to regions whose last lease request is younger than this. A region installs no
 /// grant later than a minute after its request, and the grant needs time to travel.
-const INSTALLS_WITHIN: Micros = Micros::seconds(55);
+const GRANT_INSTALL_DEADLINE: Micros = Micros::seconds(55);
 
 /// The tokens to refund with this lease request. They are the request's own `refund`, plus earlier refunds
 /// that were granted to the region and that it has not read. The request's own refund is dropped if the
@@ -29,11 +29,11 @@ pub(super) fn due(
     let is_replaced =
         sender.correction != PendingCorrection::None && capacity.feature_level >= ORDERS_CORRECTIONS;
     let own = if is_replaced { Tokens::ZERO } else { refund.or_zero() };
-    own + if reaches_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
+    own + if refunds_go_to_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
 }
 
 /// Whether refunds that do not fit in the pool are granted to leases.
-pub(crate) fn reaches_leases(feature_level: u32) -> bool {
+pub(crate) fn refunds_go_to_leases(feature_level: u32) -> bool {
     feature_level >= SERVES_THROUGH_FAULTS && !planted(Bug::RefundOnlyToPool)
 }
 
@@ -42,7 +42,7 @@ pub(super) fn add_to_pool(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, refu
     let offered = ledger.level.tokens + refund;
     ledger.level.tokens = offered;
     ledger.clip(capacity);
-    if ledger.frozen || !reaches_leases(capacity.feature_level) {
+    if ledger.frozen || !refunds_go_to_leases(capacity.feature_level) {
         return Tokens::ZERO;
     }
     (offered - ledger.level.tokens).min(refund)
@@ -86,7 +86,7 @@ pub(super) fn add_to_leases(
 
 /// How many refunded tokens another region's lease probably has room for.
 pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseRecord) -> Tokens {
-    if record.tied_incarnation().is_none() || ledger.at - record.requested_at >= INSTALLS_WITHIN {
+    if record.tied_incarnation().is_none() || ledger.at - record.requested_at >= GRANT_INSTALL_DEADLINE {
         return Tokens::ZERO;
     }
     if capacity.feature_level < REFUNDS_PAY_DEBTS {

@@ -8,7 +8,7 @@
 //! them for the starved region.
 
 use super::offer::LeaseEffect;
-use super::rate::is_claiming;
+use super::rate::has_recent_request;
 use crate::capacity::PoolCapacity;
 use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
 use crate::ledger::{Breach, Ledger, PendingCorrection, RequestingRegion};
@@ -142,11 +142,11 @@ fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, 
 pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: RegionId) -> Tokens {
     let (_, free) = ledger.free(capacity);
     let own = ledger.record(region).map_or(Tokens::ZERO, |record| record.counted_slots() - record.burst);
-    if ledger.frozen { Tokens::ZERO } else { free + own - saved_for_others(capacity, ledger, region).0 }
+    if ledger.frozen { Tokens::ZERO } else { free + own - slots_saved_for_starved(capacity, ledger, region).0 }
 }
 
 /// The free slots that this region must leave to starved regions, and until when.
-pub(crate) fn saved_for_others(
+pub(crate) fn slots_saved_for_starved(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     region: RegionId,
@@ -178,5 +178,5 @@ pub(crate) fn owed(own: Option<&LeaseRecord>, other: &LeaseRecord) -> Tokens {
 /// The slots that the record's region has recently requested and not been granted.
 pub(crate) fn unmet_claim(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
     let is_live = record.extra.slots().is_some_and(|slots| slots.ended.is_none());
-    if is_live && is_claiming(ledger, record) { record.need.wanted() } else { Tokens::ZERO }
+    if is_live && has_recent_request(ledger, record) { record.need.wanted() } else { Tokens::ZERO }
 }

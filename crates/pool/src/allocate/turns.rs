@@ -14,7 +14,7 @@ use quorate_quota::amount::{Micros, Tokens};
 const TURN_MAX: Micros = Micros::seconds(8);
 /// A region that has booked no turn still gets a small lease if it has asked within this time, which is
 /// longer than a usual turn.
-const ASKED_WITHIN: Micros = Micros::seconds(5);
+const TURNLESS_REQUEST_TTL: Micros = Micros::seconds(5);
 
 /// Replaces `booking` with `Same` if the region already has a turn. A retried request repeats its booking,
 /// which would otherwise move the region to the back of the queue and give its time to another.
@@ -44,7 +44,7 @@ pub(crate) fn booked<'a>(
     ledger: &'a Ledger,
 ) -> impl Iterator<Item = &'a LeaseRecord> {
     ledger.records.iter().filter(|record| {
-        record.is_booked(ledger.at) && is_live(capacity, record) && ledger.counts(capacity, record)
+        record.has_booked_turn(ledger.at) && is_live(capacity, record) && ledger.counts(capacity, record)
     })
 }
 
@@ -76,8 +76,8 @@ pub(super) fn serve(
 ) -> Option<Vec<RegionId>> {
     let holder = booked(capacity, ledger).min_by_key(|record| record.expires)?.region;
     let is_beside = |r: &&LeaseRecord| {
-        let has_asked = r.demand.is_positive() && ledger.at - r.requested_at < ASKED_WITHIN;
-        has_asked && !r.is_booked(ledger.at) && is_live(capacity, r)
+        let has_asked = r.demand.is_positive() && ledger.at - r.requested_at < TURNLESS_REQUEST_TTL;
+        has_asked && !r.has_booked_turn(ledger.at) && is_live(capacity, r)
     };
     let lacked = |r: &LeaseRecord| {
         (r.region, burst_without_turn(capacity, ledger, (r.region, r.largest_cost)) - r.burst)

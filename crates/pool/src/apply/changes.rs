@@ -137,7 +137,7 @@ impl Pool {
         let before = self.cluster.feature_level();
         self.raise_feature_level(level);
         if before < LIVENESS_LEASES && level >= LIVENESS_LEASES {
-            self.add_floors(applied);
+            self.add_minimum_reserves(applied);
         }
         if before < COUNTS_EXACTLY && level >= COUNTS_EXACTLY {
             self.presume_unknown_permits();

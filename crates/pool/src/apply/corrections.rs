@@ -148,7 +148,7 @@ impl Pool {
         }
         if self.cluster.feature_level() >= KEEPS_BOOKS {
             self.book_correction(policy, bucket);
-            self.give_to_corrected(policy, bucket);
+            self.give_back_to_corrected_bucket(policy, bucket);
         }
         let (capacity, ledger) = self.ledger_to_correct(&set.reset, Some(window))?;
         Ok(allotments::distribute(&capacity, ledger, None))

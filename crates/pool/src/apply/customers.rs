@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A validated change of a customer.
-pub(super) struct ValidatedChange {
+pub(super) struct ValidatedCustomerChange {
     pub change: CustomerChange,
     pub note: Arc<ChangeNote>,
     /// The time for which the change was scheduled, if it was.
@@ -54,18 +54,18 @@ impl Pool {
             let given = scheduled.get(&CustomerId::of(&change.name));
             let events = self.reschedule(change, given, &note);
             let rescheduled = (given.is_some() || !events.is_empty()).then_some(events);
-            ValidatedChange { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
+            ValidatedCustomerChange { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
         };
         let edits = Vec::from_iter(set.changes.iter().map(edit));
-        self.make_edits(&edits, now.unwrap_or_default(), applied);
+        self.apply_customer_edits(&edits, now.unwrap_or_default(), applied);
         Ok(self.customers().revision())
     }
 
     /// Applies and records the `edits` at cluster time `now`. No two may concern the same customer.
-    pub(super) fn make_edits(&mut self, edits: &[ValidatedChange], now: Micros, applied: &mut Applied) {
+    pub(super) fn apply_customer_edits(&mut self, edits: &[ValidatedCustomerChange], now: Micros, applied: &mut Applied) {
         let (policies, reductions) = (self.customer_policies(), self.customer_reductions());
         for together in edits.chunk_by(|a, b| a.note == b.note) {
-            let made = together.iter().map(|edit| (edit, self.make_edit(edit, &policies, now)));
+            let made = together.iter().map(|edit| (edit, self.apply_customer_edit(edit, &policies, now)));
             let made = Vec::from_iter(made.filter(|(_, events)| !events.is_empty()));
             let Some((first, [event, ..])) = made.first().map(|(edit, events)| (edit, &events[..])) else {
                 continue;
@@ -88,13 +88,13 @@ impl Pool {
     }
 
     /// Applies one change of a customer. Returns the events to add to the customer's history of changes.
-    fn make_edit(
+    fn apply_customer_edit(
         &mut self,
-        edit: &ValidatedChange,
+        edit: &ValidatedCustomerChange,
         policies: &[Arc<Policy>],
         now: Micros,
     ) -> Vec<CustomerEventKind> {
-        let ValidatedChange { change, due, rescheduled, .. } = edit;
+        let ValidatedCustomerChange { change, due, rescheduled, .. } = edit;
         let is_changed = self.change_customer(change, policies, now, *due);
         if !is_changed
             && rescheduled.is_some()
@@ -189,7 +189,7 @@ impl Pool {
             self.limits.customers.note_reduction();
         }
         if next.terms.is_none() {
-            self.forget_newcomer(id);
+            self.forget_registration_time(id);
         } else if !self.customers().knows(id) && self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.note_newcomer(id, now);
         }
@@ -208,7 +208,7 @@ impl Pool {
 
     /// Forgets when a removed customer was registered, unless it still has usage rows. Those need the time,
     /// to tell whether a period of lost usage can affect them.
-    fn forget_newcomer(&mut self, id: CustomerId) {
+    fn forget_registration_time(&mut self, id: CustomerId) {
         if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);
         }
@@ -235,14 +235,14 @@ impl Pool {
             .ok_or(CustomerRefusal::Invalid)?;
         let change = top_up_event(&policy, (top_up, direction), expires);
         if self.limits.customers.has_added(top_up, direction)? {
-            return Ok(self.record_repeat(&top_up.customer, change, &top_up.note));
+            return Ok(self.record_duplicate_change(&top_up.customer, change, &top_up.note));
         }
         let customer_map = self.limits.customers.customer_map();
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         let window = customer_map.window_at(&policy, top_up.name, now).ok_or(CustomerRefusal::Invalid)?;
         let bucket = policy.window_bucket(top_up.name, window.start).ok_or(CustomerRefusal::Invalid)?;
         check_top_up(customer_map, &policy, bucket, (top_up.amount, direction))?;
-        self.check_date((&policy, bucket), (top_up.amount, direction), expires, now)?;
+        self.check_top_up_expiry((&policy, bucket), (top_up.amount, direction), expires, now)?;
         self.cover_debt(bucket);
         self.update_statement(&policy, bucket, None);
         self.limits.customers.add((top_up, direction), (bucket, window), now);
@@ -313,7 +313,7 @@ impl Pool {
             counted.map(|(_, policy, _)| (&*policy.name, &**policy)).collect();
         let (customer_map, now) =
             (self.limits.customers.customer_map(), self.cluster.now().unwrap_or_default());
-        let report = self.with_restarts(report, &counted);
+        let report = self.with_restarted_windows(report, &counted);
         let owner_of = |policy: &str, bucket: BucketId| match counted.get(policy) {
             Some(policy) => {
                 RowOwner { tenant: customer_map.tenant(policy, bucket), is_meter: policy.meter.is_some() }
@@ -350,7 +350,7 @@ impl Pool {
                 let id = CustomerId::in_bucket(bucket);
                 let is_removed = self.customers().get(id).is_none_or(|known| known.terms.is_none());
                 if is_removed && self.cluster.feature_level() >= SAFE_DEFAULTS {
-                    self.forget_newcomer(id);
+                    self.forget_registration_time(id);
                 }
             }
         }

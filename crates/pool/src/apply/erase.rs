@@ -32,7 +32,7 @@ impl Pool {
         let others = op.other_rows.iter().take(ERASED_BUCKETS_MAX).copied();
         let rows = Vec::from_iter(BTreeSet::from_iter(self.usage.buckets_of(op.customer).chain(others)));
 
-        let with_books = BTreeSet::from_iter(rows.iter().filter(|row| self.give_usage_back(**row, applied)));
+        let with_books = BTreeSet::from_iter(rows.iter().filter(|row| self.refund_erased_usage(**row, applied)));
         self.erase_customer(op.customer, &names, &rows);
         self.open_overdrawn_windows(|name| CustomerId::in_bucket(name) == op.customer);
         let lacks_books = |set: &&SetBucket| !with_books.contains(&set.reset.bucket);
@@ -73,7 +73,7 @@ impl Pool {
 
     /// Gives a bucket its used tokens back, so that limit, usage and remainder still add up once its usage is
     /// deleted. Returns false if the pool keeps no such books for the bucket.
-    fn give_usage_back(&mut self, bucket: BucketId, applied: &mut Applied) -> bool {
+    fn refund_erased_usage(&mut self, bucket: BucketId, applied: &mut Applied) -> bool {
         let Some(row) = self.usage.row(bucket) else { return false };
         let policy = self.policy_named(&row.period.policy);
         let Some(found) = policy.and_then(|(id, _)| self.statement(id, bucket)) else { return false };
@@ -108,7 +108,7 @@ impl Pool {
 
     /// A copy of `op` without the names of erased customers, which its sender may not have deleted yet.
     /// `None` if `op` needs no change.
-    pub(super) fn without_erased(&self, op: &Op) -> Option<Op> {
+    pub(super) fn without_erased_names(&self, op: &Op) -> Option<Op> {
         (self.erasures.last() > 0).then_some(())?;
         let usage = |report: &UsageReport| {
             let (names, mut report) = (self.erasures.due_in(report.region)?, report.clone());

@@ -77,7 +77,7 @@ impl Pool {
             // Usage in the estimate's window is already final, so the charge was not counted there. Use the
             // running window instead.
             if cost.payers().any(|payer| payer.to.window.end <= self.usage.final_until()) {
-                *cost = self.in_open_windows(cost);
+                *cost = self.cost_in_open_windows(cost);
             }
         }
         for payer in estimate.costs.iter().flat_map(EstimatedCost::payers) {
@@ -168,7 +168,7 @@ impl Pool {
         let (mut changes, costs) = (Vec::new(), known.estimate.iter().flat_map(|estimate| &estimate.costs));
         let was_lapsed = known.stage == EstimateStage::Lapsed;
         for (cost, booked) in costs.zip(&mut known.booked) {
-            let running = self.in_open_windows(cost);
+            let running = self.cost_in_open_windows(cost);
             let reported = known.reported.as_ref().map_or(0, |reported| reported.of(cost));
             let parts = match stage {
                 EstimateStage::SettledInStore => cost.parts(),
@@ -178,9 +178,9 @@ impl Pool {
             let stages = [was_lapsed, stage == EstimateStage::Lapsed];
             self.note_abandoned(cost, [*booked, parts], stages);
             for (payer, (from, to)) in
-                running.payers().zip(each_part(cost, *booked).zip(each_part(cost, parts)))
+                running.payers().zip(tokens_per_payer(cost, *booked).zip(tokens_per_payer(cost, parts)))
             {
-                self.note_ended(payer, known.at, to.saturating_sub(from).max(0));
+                self.note_estimate_ended(payer, known.at, to.saturating_sub(from).max(0));
             }
             *booked = parts;
         }
@@ -224,13 +224,13 @@ impl Pool {
     fn release(&mut self, known: &KnownEstimate) {
         for payer in known.estimate.iter().flat_map(|of| &of.costs).flat_map(EstimatedCost::payers) {
             self.usage.hold(payer.to.payer.bucket, -1, payer.tokens.saturating_neg());
-            self.note_ended(payer, known.at, payer.tokens);
+            self.note_estimate_ended(payer, known.at, payer.tokens);
         }
     }
 
     /// Notes that an estimate made at cluster time `at` has ended, and accounts for up to `tokens` of the
     /// `payer`'s settled usage. Expiring credit needs that time.
-    fn note_ended(&mut self, payer: &Charged, at: Micros, tokens: i64) {
+    fn note_estimate_ended(&mut self, payer: &Charged, at: Micros, tokens: i64) {
         let (first, sum) = self.estimates.pending.ended.entry(payer.to.payer.bucket).or_insert((at, 0));
         (*first, *sum) = (at.min(*first), sum.saturating_add(tokens));
     }
@@ -239,7 +239,7 @@ impl Pool {
     /// estimated. `parts` and `is_lapsed` each hold the value before and after the estimate was charged anew.
     fn note_abandoned(&mut self, cost: &EstimatedCost, parts: [[i64; 2]; 2], is_lapsed: [bool; 2]) {
         let ([before, after], [was, is]) = (parts, is_lapsed);
-        for (payer, (before, after)) in cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
+        for (payer, (before, after)) in cost.payers().zip(tokens_per_payer(cost, before).zip(tokens_per_payer(cost, after)))
         {
             let lacks = |tokens: i64, is_lapsed| {
                 if is_lapsed { payer.tokens.saturating_sub(tokens).max(0) } else { 0 }
@@ -255,7 +255,7 @@ impl Pool {
 
     /// A copy of `cost` whose windows can all still be charged. A window that a restart of the customer has
     /// shortened gets its new end. A window whose usage is final is replaced by the running one.
-    fn in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
+    fn cost_in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
         let moved = |charged: &Charged| {
             let (customer_map, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
             let (_, policy) = self.policy_named(&payer.policy)?;
@@ -318,7 +318,7 @@ impl Pool {
         let own = cost.payers().map(|payer| &payer.values).find(|values| **values != Values::default());
         let values = rows.next().map(|row| row.values).or(own).cloned().unwrap_or_default();
         for (charged, (before, after)) in
-            cost.payers().zip(each_part(cost, before).zip(each_part(cost, after)))
+            cost.payers().zip(tokens_per_payer(cost, before).zip(tokens_per_payer(cost, after)))
         {
             let (PaidFor { payer, window, size }, mut tokens) = (&charged.to, after.saturating_sub(before));
             let Some((id, policy)) = self.policy_named(&payer.policy) else { continue };
@@ -358,7 +358,7 @@ impl Pool {
     }
 
     /// Whether a customer's `bucket` has an open estimate that was made before this `date`.
-    pub(super) fn is_held_since_before(&self, bucket: BucketId, date: Micros) -> bool {
+    pub(super) fn has_open_estimate_before(&self, bucket: BucketId, date: Micros) -> bool {
         let all = self.estimates.of_customer(CustomerId::in_bucket(bucket)).map(|(_, known)| known);
         let early = all.filter(|known| known.is_open() && known.at < date).flat_map(|known| &known.estimate);
         let mut payers = early.flat_map(|estimate| &estimate.costs).flat_map(EstimatedCost::payers);
@@ -368,7 +368,7 @@ impl Pool {
     /// Whether one of the region's open estimates would lapse if the region reported all its settlements up
     /// to the cluster time `until`.
     #[must_use]
-    pub fn awaits_lapse(&self, region: RegionId, until: Micros) -> bool {
+    pub fn has_estimate_due_to_lapse(&self, region: RegionId, until: Micros) -> bool {
         self.estimates.due(region, until).next().is_some()
     }
 
@@ -392,6 +392,6 @@ impl Pool {
 }
 
 /// The tokens that each of a `cost`'s payers is charged: `in_plan` for each limit, then `in_credit`.
-fn each_part(cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2]) -> impl Iterator<Item = i64> + use<> {
+fn tokens_per_payer(cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2]) -> impl Iterator<Item = i64> + use<> {
     std::iter::repeat_n(in_plan, cost.limits.len()).chain([in_credit])
 }

@@ -26,7 +26,7 @@ const STEP: usize = 1_024;
 impl Pool {
     /// Checks that a top-up of the `policy`'s `bucket` may have the expiry date `expires` at cluster time
     /// `now`.
-    pub(super) fn check_date(
+    pub(super) fn check_top_up_expiry(
         &self,
         (policy, bucket): (&Policy, BucketId),
         (amount, direction): (u64, TopUpKind),
@@ -123,7 +123,7 @@ impl Pool {
             });
         }
         for (date, bucket) in Vec::from_iter(self.expiries.settled_by(now).take(STEP)) {
-            if self.is_held_since_before(bucket, date) {
+            if self.has_open_estimate_before(bucket, date) {
                 let stage = ExpiryStage::Settling(now + SETTLED_WITHIN);
                 self.change_credit(bucket, |credit, _| set_stage(credit, date, stage));
                 continue;

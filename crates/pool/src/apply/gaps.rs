@@ -27,7 +27,7 @@ impl Pool {
     pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: GapEnd) {
         let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
         if self.cluster.feature_level() < COUNTS_EXACTLY {
-            if self.policies_in(UsageLocation::Store).next().is_some() {
+            if self.policies_with_usage_in(UsageLocation::Store).next().is_some() {
                 let now = self.cluster.furthest_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
                 self.usage.lose(region, &member.name, now);
             }
@@ -39,7 +39,7 @@ impl Pool {
             self.usage.complete_until(region),
         );
         let named: BTreeSet<Arc<str>> =
-            self.policies_in(place).chain(self.gaps.formerly_in(place, start)).cloned().collect();
+            self.policies_with_usage_in(place).chain(self.gaps.formerly_in(place, start)).cloned().collect();
         if named.is_empty() {
             return;
         }
@@ -47,7 +47,7 @@ impl Pool {
         let policies = match knows_customers {
             true => GapPolicies::Only(named),
             false => {
-                let spared = self.policies_in(UsageLocation::Store).filter(|name| !named.contains(*name));
+                let spared = self.policies_with_usage_in(UsageLocation::Store).filter(|name| !named.contains(*name));
                 GapPolicies::AllBut(spared.cloned().collect())
             }
         };
@@ -56,7 +56,7 @@ impl Pool {
     }
 
     /// The names of the policies that may have unreported usage in this `place`.
-    fn policies_in(&self, place: UsageLocation) -> impl Iterator<Item = &Arc<str>> {
+    fn policies_with_usage_in(&self, place: UsageLocation) -> impl Iterator<Item = &Arc<str>> {
         let all = self.limits.policies.iter().map(|(_, policy, _)| policy);
         all.filter(move |policy| place.is_used_by(policy)).map(|policy| &policy.name)
     }
@@ -77,7 +77,7 @@ impl Pool {
         for place in [UsageLocation::Store, UsageLocation::Backlog] {
             let staying = next.iter().filter(|policy| place.is_used_by(policy));
             let staying: BTreeSet<&str> = staying.map(|policy| &*policy.name).collect();
-            let leaving = self.policies_in(place).filter(|name| !staying.contains(&***name));
+            let leaving = self.policies_with_usage_in(place).filter(|name| !staying.contains(&***name));
             for name in leaving.cloned().collect::<Vec<_>>() {
                 self.gaps.note_former((name, place), now, self.usage.final_until());
             }

@@ -104,15 +104,15 @@ impl Pool {
 
     /// The tokens that a give-back adds to this bucket's pool for lost data (see [`GiveBackAmount::unused`]).
     /// Call this after returning its lost allotments to the pool.
-    pub(super) fn unused_of(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
+    pub(super) fn tokens_to_give_back(&self, id: u32, bucket: BucketId, now: Micros) -> Tokens {
         let unused = self.unused_in_lost_data(id, bucket, now).unwrap_or_default();
-        self.not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
+        self.tokens_not_to_give_back(id, bucket).map_or(unused, |tokens| unused.min(-tokens))
     }
 
     /// The withheld tokens that a bucket must not get back, although its usage does not show them as spent.
     /// Either an operator's correction has replaced them, or a lease record shows that the lost reserve was
     /// spent.
-    fn not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
+    fn tokens_not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
         let tokens = Some(self.ledgers.lost.accounted_for(bucket)).filter(|tokens| tokens.is_positive())?;
         let is_known =
             self.cluster.feature_level() >= RECOVERS_LOSSES && self.ledgers.policy_of(bucket) == Some(id);
@@ -131,19 +131,19 @@ impl Pool {
                 until => Some((member.id, until?)),
             }
         });
-        lost.chain(self.gone_with_credit(policy).map(|member| (member.id, now))).collect()
+        lost.chain(self.removed_regions_with_credit(policy).map(|member| (member.id, now))).collect()
     }
 
     /// Whether the policy is prepaid credit whose lost tokens the pool remembers for a give-back.
-    pub(crate) fn keeps_lost_credit(&self, policy: u32) -> bool {
+    pub(crate) fn tracks_lost_credit(&self, policy: u32) -> bool {
         let policy = self.limits.policies.policy(policy);
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
             && policy.is_some_and(|policy| policy.is_prepaid())
     }
 
     /// The removed regions that may still have held prepaid credit of this policy when they left.
-    pub(crate) fn gone_with_credit(&self, policy: u32) -> impl Iterator<Item = Member> {
-        let is_kept = self.keeps_lost_credit(policy);
+    pub(crate) fn removed_regions_with_credit(&self, policy: u32) -> impl Iterator<Item = Member> {
+        let is_kept = self.tracks_lost_credit(policy);
         self.cluster.members.all().filter(move |m| is_kept && m.phase == MemberPhase::Removed && !m.witness)
     }
 

@@ -50,7 +50,7 @@ impl Pool {
 
     /// Records in the customer's history that a top-up or restart was sent again with the same id. Returns
     /// the outcome for such a duplicate.
-    pub(super) fn record_repeat(
+    pub(super) fn record_duplicate_change(
         &mut self,
         name: &str,
         change: CustomerEventKind,

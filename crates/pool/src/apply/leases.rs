@@ -96,7 +96,7 @@ impl Pool {
 
     /// Answers a request for a lease with a fixed expiry: of permits, or of any limit in an earlier release's
     /// log.
-    pub(crate) fn request_timed(
+    pub(crate) fn request_timed_lease(
         &mut self,
         request: &LeaseRequest,
         start: Option<Micros>,

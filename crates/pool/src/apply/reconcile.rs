@@ -58,7 +58,7 @@ impl Pool {
     }
 
     /// The tokens missing from a bucket that has a ledger but no usage row, with the account to add them to.
-    pub(super) fn missing_without_row(
+    pub(super) fn missing_tokens_without_usage(
         &self,
         policy: u32,
         bucket: BucketId,

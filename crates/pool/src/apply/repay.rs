@@ -26,7 +26,7 @@ use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, UsageLabel, UsagePeriod
 use std::collections::BTreeSet;
 
 /// The most advances whose ended windows one log entry closes.
-const CLOSED_MAX: usize = 16_384;
+const ADVANCES_CLOSED_MAX: usize = 16_384;
 
 impl Pool {
     pub(super) fn report_advances(&mut self, report: &AdvanceReport) {
@@ -35,7 +35,7 @@ impl Pool {
         }
         for (label, total) in &report.counts {
             let Some(corrected) = self.corrections_of(label) else { continue };
-            let label = AdvanceLabel { quotas: self.after_restart(label), ..label.clone() };
+            let label = AdvanceLabel { quotas: self.quotas_after_restart(label), ..label.clone() };
             if label.window().end > self.usage.final_until() {
                 self.advances.count(label, ((report.region, report.dataset_id), *total), corrected);
             }
@@ -63,7 +63,7 @@ impl Pool {
     /// Shortens the quota windows recorded in the customer's advances. Call this after a restart has ended
     /// the customer's windows early.
     pub(super) fn cut_advances_short(&mut self, customer: CustomerId) {
-        let all = self.advances.of_customer(customer).map(|(id, of)| (id, self.after_restart(&of.label)));
+        let all = self.advances.of_customer(customer).map(|(id, of)| (id, self.quotas_after_restart(&of.label)));
         for (id, quotas) in Vec::from_iter(all) {
             self.advances.cut_short(id, quotas);
         }
@@ -71,7 +71,7 @@ impl Pool {
 
     /// The quotas of an advance, with the earlier end of any window that a restart of the customer has
     /// shortened.
-    fn after_restart(&self, label: &AdvanceLabel) -> Vec<PaidFor> {
+    fn quotas_after_restart(&self, label: &AdvanceLabel) -> Vec<PaidFor> {
         let as_left = |quota: &PaidFor| {
             let policy = self.policy_named(&quota.payer.policy);
             let shorter = policy.and_then(|(_, policy)| {
@@ -83,7 +83,7 @@ impl Pool {
     }
 
     /// Repays the advances that these operations may have made due.
-    pub(super) fn repay_after(&mut self, ops: &[Op], applied: &mut Applied) {
+    pub(super) fn repay_advances_after(&mut self, ops: &[Op], applied: &mut Applied) {
         if self.advances.is_empty() {
             return;
         }
@@ -126,7 +126,7 @@ impl Pool {
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);
-            all.filter(|(_, id)| !pool.awaits_estimates(*id, complete)).take(CLOSED_MAX).collect::<Vec<_>>()
+            all.filter(|(_, id)| !pool.awaits_estimates(*id, complete)).take(ADVANCES_CLOSED_MAX).collect::<Vec<_>>()
         };
         for (_, id) in ended(self) {
             if self.close_advance(id, complete, applied).is_none() {

@@ -4,7 +4,7 @@
 //! change a customer's anchor (the time from which its windows count), which must be
 //! [irrevocable](crate::Entry::is_irrevocable).
 
-use super::customers::ValidatedChange;
+use super::customers::ValidatedCustomerChange;
 use crate::Pool;
 use crate::customers::CustomerEventKind;
 use crate::entry::{Applied, ChangeNote, CustomerChange, CustomerRefusal};
@@ -109,11 +109,11 @@ impl Pool {
         let due = Vec::from_iter(self.scheduled.due_by(now).take(STEP));
         let edits = due.into_iter().filter_map(|(due, id)| self.take_due(id, due, certain < due));
         let edits = Vec::from_iter(edits);
-        self.make_edits(&edits, now, applied);
+        self.apply_customer_edits(&edits, now, applied);
     }
 
     /// Removes the customer's next scheduled change, which is `due` at this time, and returns it as an edit.
-    fn take_due(&mut self, id: CustomerId, due: Micros, is_in_doubt: bool) -> Option<ValidatedChange> {
+    fn take_due(&mut self, id: CustomerId, due: Micros, is_in_doubt: bool) -> Option<ValidatedCustomerChange> {
         let known = Arc::clone(self.scheduled.of(id)?);
         let customer = self.customers().get(id)?;
         let (name, mut terms) = (customer.name.to_string(), customer.terms.clone()?);
@@ -136,7 +136,7 @@ impl Pool {
             CustomerChange { name, expected: None, terms: Some(terms) },
             ChangeNote { at: due, reason, ..note },
         );
-        Some(ValidatedChange { change, note: Arc::new(note), due: Some(due), rescheduled: Some(Vec::new()) })
+        Some(ValidatedCustomerChange { change, note: Arc::new(note), due: Some(due), rescheduled: Some(Vec::new()) })
     }
 
     /// Undoes the changes that a wrong clock made due, and schedules them again, when cluster time is set
@@ -152,7 +152,7 @@ impl Pool {
             if now < early.last_due && plans.all(|plan| offered.contains(plan)) {
                 self.scheduled.put(*id, Arc::clone(&early.changes));
                 let change = CustomerChange { name, expected: None, terms: Some(early.terms.clone()) };
-                edits.push(ValidatedChange {
+                edits.push(ValidatedCustomerChange {
                     change,
                     note: Arc::clone(&note),
                     due: None,
@@ -160,6 +160,6 @@ impl Pool {
                 });
             }
         }
-        self.make_edits(&edits, now, applied);
+        self.apply_customer_edits(&edits, now, applied);
     }
 }

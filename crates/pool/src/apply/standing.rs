@@ -90,7 +90,7 @@ impl Pool {
             (&sizing, &active),
             now,
         );
-        if self.fits_standing() {
+        if self.resizes_standing_allotments() {
             self.ledgers.standing.fit(op.name, Some(sizing), now);
         }
         Some(())
@@ -98,7 +98,7 @@ impl Pool {
 
     /// Whether the feature level is high enough for standing allotments to shrink with their bucket's limit,
     /// and to have parts that outlast a partition.
-    fn fits_standing(&self) -> bool {
+    fn resizes_standing_allotments(&self) -> bool {
         self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
     }
 
@@ -121,7 +121,7 @@ impl Pool {
             scale: policy.scale,
             // A failover is harmless here: whatever it undoes or strands ends with the short window.
             kept_percent: self.kept_percent(policy, Failovers::Harmless).unwrap_or(0),
-            shares_kept: self.cluster.feature_level() >= SHARES_KEPT_PARTS,
+            divides_kept_parts_fairly: self.cluster.feature_level() >= SHARES_KEPT_PARTS,
             window,
         })
     }
@@ -131,7 +131,7 @@ impl Pool {
     pub(super) fn sweep_standing(&mut self, elapsed: Micros) {
         let Some(now) = self.cluster.now() else { return };
         let swept = self.ledgers.standing.sweep(elapsed, now);
-        if !self.fits_standing() {
+        if !self.resizes_standing_allotments() {
             return;
         }
         for (policy, name) in swept {
@@ -151,7 +151,7 @@ impl Pool {
 
     /// Ends a leaving region's standing allotments. No later change waits for it, so it must keep nothing.
     pub(super) fn end_standing(&mut self, region: RegionId) {
-        if self.fits_standing() {
+        if self.resizes_standing_allotments() {
             self.ledgers.standing.end_all_of(region, self.cluster.now().unwrap_or_default());
         }
     }

@@ -27,7 +27,7 @@ impl Pool {
         }
         let event = CustomerEventKind::Restarted { id: restart.id.clone() };
         if self.limits.customers.has_restarted(restart)? {
-            return Ok(self.record_repeat(&restart.customer, event, &restart.note));
+            return Ok(self.record_duplicate_change(&restart.customer, event, &restart.note));
         }
         let now = self.cluster.caught_up_time().ok_or(CustomerRefusal::NoTime)?;
         // Rounded down, so that the very next top-up goes to the new window.
@@ -56,7 +56,7 @@ impl Pool {
     /// A copy of the usage report with the earlier end of each window that a customer's restart has
     /// shortened. A region's store records a count's window only once, so it goes on reporting the original
     /// end.
-    pub(super) fn with_restarts<'r>(
+    pub(super) fn with_restarted_windows<'r>(
         &self,
         report: &'r UsageReport,
         policies: &BTreeMap<&str, &Policy>,

@@ -33,7 +33,7 @@ impl Pool {
     /// Whether the scan after a data loss, or a give-back, is still running. No other give-back begins
     /// meanwhile.
     #[must_use]
-    pub fn is_walking(&self) -> bool {
+    pub fn is_scanning_buckets(&self) -> bool {
         self.ledgers.loss_scan.is_some() || self.walks.give_back_progress.is_some()
     }
 
@@ -41,7 +41,7 @@ impl Pool {
     /// that were given back to them.
     #[must_use]
     pub fn has_steps_left(&self) -> bool {
-        self.is_walking() || self.walks.repaying.is_some()
+        self.is_scanning_buckets() || self.walks.repaying.is_some()
     }
 
     /// Runs the next step of each walk, if one is due.
@@ -69,7 +69,7 @@ impl Pool {
 
     /// Sets the time of the walks' next step. Call this after a step.
     pub(super) fn schedule_next_step(&mut self) {
-        if self.is_walking() || self.walks.repaying.is_some_and(|cursor| cursor.after.is_some()) {
+        if self.is_scanning_buckets() || self.walks.repaying.is_some_and(|cursor| cursor.after.is_some()) {
             self.walks.next_at = self.cluster.raft_time + STEP_GAP;
         }
     }
@@ -103,7 +103,7 @@ impl Pool {
 
     /// Applies a running give-back to a bucket that has just been corrected. The walk may have passed the
     /// bucket before it had a ledger.
-    pub(super) fn give_to_corrected(&mut self, policy: u32, bucket: BucketId) {
+    pub(super) fn give_back_to_corrected_bucket(&mut self, policy: u32, bucket: BucketId) {
         let Some(mut give_back_progress) =
             self.walks.give_back_progress.take().filter(|of| of.basis == self.give_back_basis())
         else {
@@ -168,7 +168,7 @@ impl Pool {
         page: &[(u32, BucketId)],
         now: Micros,
     ) {
-        let visits = self.free_lost_in_page(give_back_progress, page, now);
+        let visits = self.free_lost_allotments_in_page(give_back_progress, page, now);
         for (&id, unused) in &mut give_back_progress.give_backs {
             let give_back = GiveBackAmount {
                 at: now,
@@ -209,7 +209,7 @@ impl Pool {
         page: &[(u32, BucketId)],
         now: Micros,
     ) {
-        let visits = self.free_lost_in_page(give_back_progress, page, now);
+        let visits = self.free_lost_allotments_in_page(give_back_progress, page, now);
         let give_backs = Vec::from_iter(give_back_progress.give_backs.iter_mut().map(|(&id, unused)| {
             (
                 id,
@@ -243,7 +243,7 @@ impl Pool {
 
     /// Puts the buckets' lost allotments back into their pools, and records how much each bucket is to be
     /// given back.
-    fn free_lost_in_page(
+    fn free_lost_allotments_in_page(
         &mut self,
         give_back_progress: &mut GiveBackProgress,
         page: &[(u32, BucketId)],
@@ -257,10 +257,10 @@ impl Pool {
                 .then(|| self.statement(policy, bucket))
                 .flatten();
             let kept = found.filter(|found| !found.is_proven).map_or(Tokens::ZERO, |of| of.difference);
-            let (size, is_prepaid) = (self.pool_size(policy, bucket), self.keeps_lost_credit(policy));
+            let (size, is_prepaid) = (self.pool_size(policy, bucket), self.tracks_lost_credit(policy));
             let freed =
                 self.ledgers.free_lost((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));
-            match self.unused_of(policy, bucket, now) {
+            match self.tokens_to_give_back(policy, bucket, now) {
                 Tokens::ZERO => unused.remove(&bucket),
                 tokens => unused.insert(bucket, tokens),
             };
@@ -279,7 +279,7 @@ impl Pool {
             let due = match self.statement(policy, bucket) {
                 Some(found) => Some((found.account(), found.difference - kept)),
                 None if give_back_progress.policies_with_all_rows.contains(&policy) => {
-                    self.missing_without_row(policy, bucket)
+                    self.missing_tokens_without_usage(policy, bucket)
                 }
                 None => None,
             };

@@ -54,7 +54,7 @@ impl Caps {
         let moved = if cluster.feature_level() >= RECORDS_PEAKS {
             self.peaks.after_change(before, &mut self.windows, policies, cluster.caught_up_time())
         } else {
-            before.into_iter().filter(|quota| quota.is_frozen_by(policies)).collect()
+            before.into_iter().filter(|quota| quota.needs_legacy_caps(policies)).collect()
         };
         self.windows.after_change(moved, policies, &mut self.never_pooled);
         self.peaks.set_caps(&mut self.windows, policies);
@@ -228,7 +228,7 @@ impl QuotaBeforeChange {
 
     /// Whether the change needs caps below feature level 6. It does if the quota is now divided differently,
     /// unless only its size has changed.
-    pub(super) fn is_frozen_by(&self, policies: &Policies) -> bool {
+    pub(super) fn needs_legacy_caps(&self, policies: &Policies) -> bool {
         let size_only = |now: &Arc<Policy>| *now != self.policy && now.differs_only_in_quota(&self.policy);
         let now = policies.policy(self.id);
         self.has_other_division(policies) && !now.is_some_and(size_only)

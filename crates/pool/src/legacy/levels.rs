@@ -55,7 +55,7 @@ impl Pool {
     /// Redivides the limits so that each default reserve holds at least one token, as it does from
     /// [`LIVENESS_LEASES`] on. That takes a new policy version, because the pool must shrink before the
     /// reserves grow.
-    pub(crate) fn add_floors(&mut self, applied: &mut Applied) {
+    pub(crate) fn add_minimum_reserves(&mut self, applied: &mut Applied) {
         let differs = |(_, policy, division): (_, &Arc<Policy>, Option<&Division>)| {
             division.map(Division::pool) != self.cluster.divide(policy).as_ref().map(Division::pool)
         };

@@ -34,11 +34,11 @@ impl Pool {
             }
             LegacyOp::RequestWindowLease(_) if self.cluster.allots_quotas() => {}
             LegacyOp::RequestWindowLease(WindowLeaseRequest { start, request }) => {
-                self.request_timed(request, Some(*start), applied);
+                self.request_timed_lease(request, Some(*start), applied);
             }
             LegacyOp::LendReserve(lend) => {
                 self.lend_reserve(lend);
-                self.request_timed(&lend.request, None, applied);
+                self.request_timed_lease(&lend.request, None, applied);
             }
             LegacyOp::RequestTokens(op, terms) => {
                 let (keeping, booking) = terms.as_deref().copied().unwrap_or_default();

@@ -36,7 +36,7 @@ pub(crate) fn decide(
     let Some((record, due)) = pairs.find(|(r, _)| r.region == region) else { return Allocation::default() };
     let largest_cost = record.largest_cost;
     if on_demand(capacity, record, due.burst) {
-        let lease = lease_for(capacity, ledger, record, Rate::ZERO, LEASE_ON_DEMAND);
+        let lease = lease_length_for(capacity, ledger, record, Rate::ZERO, LEASE_ON_DEMAND);
         let (_, free_burst) = ledger.free_for(capacity, record, ledger.at + lease);
         let share = due.burst.max(shortfall.min(Tokens(largest_cost.0.saturating_mul(4)))).max(largest_cost);
         let mut tokens =
@@ -47,7 +47,7 @@ pub(crate) fn decide(
         let burst = (record.burst + tokens).min(free_burst.or_zero());
         return Allocation { rate: Rate::ZERO, burst, tokens, lease };
     }
-    let lease = lease_for(capacity, ledger, record, due.rate, capacity.division.lease);
+    let lease = lease_length_for(capacity, ledger, record, due.rate, capacity.division.lease);
     let (free_rate, free_burst) = ledger.free_for(capacity, record, ledger.at + lease);
     let least = largest_cost.min(need(capacity, ledger, record).burst);
     let mut burst = due.burst.max(least).min(free_burst.or_zero());
@@ -80,7 +80,7 @@ pub(crate) fn decide(
 ///
 /// A loan cannot back a lease that outlasts it. That also applies to the rate already held, which the region
 /// may use until it reads its record. The pool counts that rate until the lease ends.
-fn lease_for(
+fn lease_length_for(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     record: &LeaseRecord,
@@ -114,10 +114,10 @@ pub(crate) fn distribute(
     let fair = fair_shares(capacity, ledger, requester);
     let due = ledger.records.iter().zip(&fair);
     let mut recipients =
-        due.filter(|(r, due)| push_for(capacity, ledger, r, requester, **due).is_some()).count();
+        due.filter(|(r, due)| lease_increase_for(capacity, ledger, r, requester, **due).is_some()).count();
     for (at, due) in fair.into_iter().enumerate() {
         let Some(mut push) =
-            ledger.records.get(at).and_then(|r| push_for(capacity, ledger, r, requester, due))
+            ledger.records.get(at).and_then(|r| lease_increase_for(capacity, ledger, r, requester, due))
         else {
             continue;
         };
@@ -144,7 +144,7 @@ pub(crate) fn distribute(
 
 /// The rate, burst and tokens to add unasked to this record's lease, to bring it towards its fair share
 /// `due`. `None` if the region cannot take more now, or the amount is too small to be useful.
-fn push_for(
+fn lease_increase_for(
     capacity: &PoolCapacity<'_>,
     ledger: &Ledger,
     record: &LeaseRecord,

@@ -61,7 +61,7 @@ impl Pool {
     ) -> Option<Viewpoint<'a>> {
         self.limits.policies.policy(policy).filter(|policy| policy.spares_away_regions())?;
         self.cluster.away(raft_time).find(|region| *region != me)?;
-        let (capacity, ledger) = self.ledger_knowing(policy, bucket, raft_time, known)?;
+        let (capacity, ledger) = self.ledger_with_known_capacity(policy, bucket, raft_time, known)?;
         Some(Viewpoint { pool: self, capacity, ledger, bucket, me })
     }
 }

@@ -27,7 +27,7 @@ impl Pool {
     /// Also true if an expiry is merely due by then, because an idle log has few other entries that would
     /// trigger it.
     #[must_use]
-    pub fn awaits_count(&self, region: RegionId, until: Micros) -> bool {
+    pub fn expiry_awaits_report(&self, region: RegionId, until: Micros) -> bool {
         let after = self.expiries.counted_until(region) + Micros(1);
         let firsts = [(ExpiryStage::Valid, Micros::ZERO), (ExpiryStage::Counting, after)];
         let mut dates =

@@ -62,7 +62,7 @@ impl Pool {
                 UncoveredDebt { tokens: all.tokens + tokens, rate: all.rate + rate, ..all }
             });
         let tokens = debt.tokens - ledger.level.tokens;
-        if !debt.tokens.is_positive() || tokens <= self.claimed_for_debts(&ledger) {
+        if !debt.tokens.is_positive() || tokens <= self.tokens_returning_for_debts(&ledger) {
             return None;
         }
         let refilled = debt.rate.time_for(tokens).unwrap_or(Micros::MAX);
@@ -96,8 +96,8 @@ impl Pool {
 
     /// The unspent tokens that other regions are about to return to pay the debts. A region's store gives
     /// them up before its lease record shows that, so the debt must not also count against what it has left.
-    fn claimed_for_debts(&self, ledger: &Ledger) -> Tokens {
-        if ledger.records.iter().any(|record| record.has_debt() && !rate::is_claiming(ledger, record)) {
+    fn tokens_returning_for_debts(&self, ledger: &Ledger) -> Tokens {
+        if ledger.records.iter().any(|record| record.has_debt() && !rate::has_recent_request(ledger, record)) {
             return Tokens::ZERO;
         }
         let holders = ledger.records.iter().filter(|r| !r.has_debt() && !self.cluster.is_silent(r));

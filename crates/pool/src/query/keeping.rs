@@ -11,7 +11,7 @@ use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, RateAndBurst};
 use quorate_quota::policy::{KEPT_PERCENT, OnPartition, Policy};
-use shares::RegionPart;
+use shares::RegionKeptShare;
 
 /// How a failover of a region's Redis would affect its kept parts: the parts of leases that it may go on
 /// using in a partition.
@@ -39,7 +39,7 @@ impl Pool {
         failovers: Failovers,
     ) -> LeaseRetention {
         let LeaseRetention { own: room, all } = self.lease_retention_max(policy, bucket, me, failovers);
-        let Some(burst) = self.share_beside_short_region((policy, bucket), me, all.burst) else {
+        let Some(burst) = self.fair_kept_share_if_contended((policy, bucket), me, all.burst) else {
             return LeaseRetention { own: room, all };
         };
         let own = room.at_most(RateAndBurst { rate: all.rate.mul_div(burst.0, all.burst.0), burst });
@@ -57,7 +57,7 @@ impl Pool {
         me: RegionId,
         failovers: Failovers,
     ) -> LeaseRetention {
-        let Some(all) = self.kept_by_all(policy, bucket, me, failovers) else {
+        let Some(all) = self.retention_of_all_regions(policy, bucket, me, failovers) else {
             return LeaseRetention::default();
         };
         let records = self.ledgers.buckets.get(&bucket).into_iter().flat_map(|ledger| &ledger.records);
@@ -68,7 +68,7 @@ impl Pool {
 
     /// The region's fair share of `all`, the burst that all regions together may keep in a partition. `None`
     /// unless another region keeps less than its share.
-    fn share_beside_short_region(
+    fn fair_kept_share_if_contended(
         &self,
         (policy, bucket): (u32, BucketId),
         me: RegionId,
@@ -85,7 +85,7 @@ impl Pool {
         let fixed: Tokens = fixed.iter().map(|record| record.kept.at_most(cluster.held(record)).burst).sum();
         let mut shares: Vec<_> = heard
             .iter()
-            .map(|record| RegionPart::of(&capacity, record, cluster.held(record).burst, now))
+            .map(|record| RegionKeptShare::of(&capacity, record, cluster.held(record).burst, now))
             .collect();
         shares::divide((all - fixed).or_zero(), &mut shares);
         let all = || heard.iter().map(|record| record.region).zip(&shares);
@@ -109,7 +109,7 @@ impl Pool {
 
     /// The rate and burst of a bucket that all regions together may keep in a partition. `None` if `me` may
     /// keep nothing.
-    fn kept_by_all(
+    fn retention_of_all_regions(
         &self,
         policy: u32,
         bucket: BucketId,

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 const SETTLED_WITHIN: Micros = Micros::seconds(20);
 
 /// The pool's or one region's part of an unused bucket, once the change has settled.
-struct HolderPart {
+struct UnusedBucketPart {
     rate: Rate,
     cap: Tokens,
     level: Tokens,
@@ -107,7 +107,7 @@ impl Pool {
     fn withheld_since(&self, view: PolicyView<'_>, moved_at: Micros, now: Micros) -> Option<Withholding> {
         let is_settled = self.limits.policies.slot(view.id)?.is_settled();
         let refills_from = if is_settled { moved_at + SETTLED_WITHIN } else { now };
-        let lack = |HolderPart { rate, cap, level, delay }| {
+        let lack = |UnusedBucketPart { rate, cap, level, delay }| {
             // The pool presumes the worst of a reserve, but no refill takes longer than from empty.
             let until = (now + delay + rate.time_for(cap - level)?).min(refills_from + rate.time_for(cap)?);
             (level < cap && now < until).then(|| ((cap - level).min(rate.during(until - now)), until))
@@ -136,16 +136,16 @@ impl Pool {
 
     /// The level and refill of each region's reserve, and then of the pool, in an unused bucket of the
     /// policy.
-    fn parts(&self, policy: u32) -> impl Iterator<Item = HolderPart> {
+    fn parts(&self, policy: u32) -> impl Iterator<Item = UnusedBucketPart> {
         self.limits.policies.slot(policy).into_iter().flat_map(move |slot| {
             let regions = (0..=u16::MAX).map_while(move |region| self.reserve_part(slot, RegionId(region)));
             regions.chain(self.pool_part(slot))
         })
     }
 
-    fn pool_part(&self, slot: &PolicySlot) -> Option<HolderPart> {
+    fn pool_part(&self, slot: &PolicySlot) -> Option<UnusedBucketPart> {
         let (rate, cap) = slot.division().filter(|division| division.pooled)?.pool();
-        Some(HolderPart {
+        Some(UnusedBucketPart {
             rate,
             cap,
             level: slot.unspent(self.cluster.raft_time).tokens,
@@ -153,13 +153,13 @@ impl Pool {
         })
     }
 
-    fn reserve_part(&self, slot: &PolicySlot, region: RegionId) -> Option<HolderPart> {
+    fn reserve_part(&self, slot: &PolicySlot, region: RegionId) -> Option<UnusedBucketPart> {
         let (now, usable) = (self.cluster.raft_time, slot.usable(region)?);
         let (settled, initial) = (slot.division()?.share(region.0.into()), slot.initial_level(region, now));
         let since = initial.map_or(Micros::ZERO, |initial| now - initial.at);
         let mut level = Level::new(initial.map_or(usable.cap(), |initial| initial.level));
         level.accrue(usable.rate, since.or_zero(), usable.cap());
-        Some(HolderPart {
+        Some(UnusedBucketPart {
             rate: settled.rate,
             cap: settled.cap(),
             level: level.tokens,

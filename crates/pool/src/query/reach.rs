@@ -125,7 +125,7 @@ impl LastRequest {
     /// The most tokens that the answer to this lease request may bring. Those are the tokens that the request
     /// returned, plus what the region has not read of the tokens `granted` for the request numbered
     /// `answered`.
-    fn may_bring(self, answered: u64, granted: Tokens) -> Tokens {
+    fn max_tokens_in_answer(self, answered: u64, granted: Tokens) -> Tokens {
         let (seq, read) = self.read;
         match seq.cmp(&answered) {
             Ordering::Less => self.returned + granted,
@@ -140,19 +140,19 @@ impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
-        self.reach_knowing((policy, bucket, KnownCapacity::default()), raft_time, region).unwrap_or_default()
+        self.reach_with_known_capacity((policy, bucket, KnownCapacity::default()), raft_time, region).unwrap_or_default()
     }
 
     /// Like `reach`, for a request that already knows how its limit is divided. `None` if the policy has been
     /// removed or replaced, or has no limit: a request from before that must not treat the pool as spent.
     #[must_use]
-    pub fn reach_knowing(
+    pub fn reach_with_known_capacity(
         &self,
         (policy, bucket, known): (u32, BucketId, KnownCapacity<'_>),
         raft_time: Micros,
         region: RegionId,
     ) -> Option<Reach> {
-        let found = self.ledger_knowing(policy, bucket, raft_time, known);
+        let found = self.ledger_with_known_capacity(policy, bucket, raft_time, known);
         let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.slot.policy().is_some()) else {
             // A pool that has yet to hear of the policy has nothing to lease.
             return (!self.limits.policies.has_issued(policy)).then(Reach::default);
@@ -224,14 +224,14 @@ impl Viewpoint<'_> {
         // what is really spent of it.
         let overlooked = own.map(|own| own.liability().1 - ledger.liability(capacity, own).1);
         let mut room = (free_burst - overlooked.unwrap_or_default() - ledger.level.tokens).or_zero();
-        if refunds::reaches_leases(pool.cluster.feature_level()) {
+        if refunds::refunds_go_to_leases(pool.cluster.feature_level()) {
             room += self.others().map(|record| refunds::room(capacity, ledger, record)).sum();
         }
         let (out_of_reach, out_of_reach_for) = if capacity.permits {
             let (lost, time) = lost_permits(pool, ledger);
             (lost + (capacity.settled().1 - capacity.burst).or_zero(), time)
         } else {
-            (ledger.records.iter().map(|record| self.stranded_by(record)).sum(), Micros::ZERO)
+            (ledger.records.iter().map(|record| self.tokens_stranded_by(record)).sum(), Micros::ZERO)
         };
         // Regions renew their liveness only if some policy needs it, so check that this region is live
         // itself.
@@ -279,10 +279,10 @@ impl Viewpoint<'_> {
 
     /// The most tokens that a token bucket lacks because the record's region is unreachable or has lost a
     /// lease.
-    fn stranded_by(&self, record: &LeaseRecord) -> Tokens {
+    fn tokens_stranded_by(&self, record: &LeaseRecord) -> Tokens {
         let Self { pool, capacity, ledger, me, .. } = self;
         let orphaned = record.extra.orphan().map_or(Tokens::ZERO, |orphan| orphan.burst);
-        match record.loss_since(ledger.at) {
+        match record.time_since_lease_loss(ledger.at) {
             Some(since) => (capacity.burst - capacity.rate.during(since)).max(orphaned),
             None if record.region != *me && !ledger.counts(capacity, record) => {
                 let since = ledger.at - capacity.away_from(record.region).unwrap_or(ledger.at);
@@ -304,7 +304,7 @@ impl Viewpoint<'_> {
     /// requested a lease, and the time since the latest of those requests.
     fn contested_details(&self, doubt: impl Fn(&LeaseRecord) -> Tokens) -> ReachDetails {
         let recent =
-            || self.others().filter(|r| rate::is_claiming(&self.ledger, r) && doubt(r).is_positive());
+            || self.others().filter(|r| rate::has_recent_request(&self.ledger, r) && doubt(r).is_positive());
         let newest = recent().map(|record| self.ledger.at - record.requested_at).min();
         let (contested, contested_since) = (recent().map(&doubt).sum(), newest.unwrap_or_default());
         ReachDetails { contested, contested_since, ..ReachDetails::default() }
@@ -313,7 +313,7 @@ impl Viewpoint<'_> {
     fn of_slots(&self, view: &SlotView) -> Reach {
         let (certain, possible) = view.spare_elsewhere;
         let (level, spare) = (view.room + certain, certain + possible);
-        let details = self.contested_details(LeaseRecord::just_taken);
+        let details = self.contested_details(LeaseRecord::slots_taken_by_waiters);
         Reach {
             level,
             spare,
@@ -424,7 +424,7 @@ impl Reach {
     /// much. Includes tokens that the pool counts for the region and the store has yet to add, such as a
     /// standing allotment. Also allows for an allotment that is newer than this reach.
     #[must_use]
-    pub fn balance_beside(self, allotted: Tokens) -> Tokens {
+    pub fn balance_outside_store(self, allotted: Tokens) -> Tokens {
         self.with_lease() - allotted
     }
 
@@ -439,7 +439,7 @@ impl Reach {
     /// The burst without tokens that the pool has granted for the region's `last` lease request, and that its
     /// store has yet to install. `leased` is the capacity that the store has now.
     #[must_use]
-    pub fn empty_on_its_way(self, leased: Tokens, last: LastRequest) -> Tokens {
+    pub fn empty_burst_in_transit(self, leased: Tokens, last: LastRequest) -> Tokens {
         let answer = self.granted.filter(|(answered, _)| (*answered, leased) == (last.seq, last.leased));
         answer.map_or(Tokens::ZERO, |(_, granted)| (self.counted - leased - granted).or_zero())
     }
@@ -517,7 +517,7 @@ impl Reach {
     /// Whether other regions lease some of the bucket's rate, and this region has decided [not to
     /// ask](Self::claiming) for any of it.
     #[must_use]
-    pub fn is_left_to_others(self) -> bool {
+    pub fn is_rate_left_to_others(self) -> bool {
         self.details.is_leased_elsewhere && !self.refill.is_positive()
     }
 
@@ -527,7 +527,7 @@ impl Reach {
     pub fn returning(self, last: LastRequest) -> Self {
         match self.granted {
             Some((answered, granted)) if answered < last.seq => {
-                Self { granted: Some((answered, last.may_bring(answered, granted))), ..self }
+                Self { granted: Some((answered, last.max_tokens_in_answer(answered, granted))), ..self }
             }
             _ => self,
         }
@@ -548,7 +548,7 @@ impl Reach {
         let tokens = match self.granted {
             None => moving,
             Some((answered, granted)) if answered < last.seq && moving.is_positive() => {
-                last.may_bring(answered, granted)
+                last.max_tokens_in_answer(answered, granted)
             }
             Some((_, granted)) => moving.min(granted).or_zero(),
         };
@@ -558,7 +558,7 @@ impl Reach {
     /// The most tokens that a store with this `leased` capacity could get by waiting. Unbounded while a
     /// correction is on its way.
     #[must_use]
-    pub fn at_best(self, leased: Tokens, last: LastRequest) -> Tokens {
+    pub fn max_obtainable_tokens(self, leased: Tokens, last: LastRequest) -> Tokens {
         if self.is_reset { Tokens::MAX } else { self.elsewhere.max(self.beyond(leased, last)) }
     }
 }

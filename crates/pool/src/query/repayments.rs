@@ -101,7 +101,7 @@ impl Pool {
     /// Whether the regions share this window through a pool.
     pub(crate) fn has_pool(&self, (policy, bucket, window): BucketInWindow) -> bool {
         let found =
-            self.ledger_knowing(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
+            self.ledger_with_known_capacity(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
         found.is_some_and(|(capacity, _)| capacity.division.pooled)
     }
 
@@ -113,7 +113,7 @@ impl Pool {
         // Standing allotments come out of a short window only when its ledger opens.
         let is_open = window.is_budget() || self.ledgers.window(bucket).is_some();
         let found =
-            self.ledger_knowing(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
+            self.ledger_with_known_capacity(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
         let is_running = self.cluster.now()? < window.end;
         found.filter(|(capacity, ledger)| is_running && is_open && capacity.division.pooled && !ledger.frozen)
     }

@@ -7,21 +7,21 @@
 
 use super::debts::UncoveredDebt;
 use crate::Pool;
-use crate::allocate::slots::{owed, room, saved_for_others, unmet_claim};
+use crate::allocate::slots::{owed, room, slots_saved_for_starved, unmet_claim};
 use crate::capacity::PoolCapacity;
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
-use crate::record::{LeaseRecord, SAVED_FOR};
+use crate::record::{LeaseRecord, SLOTS_SAVED_FOR_STARVED};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast};
 use serde::{Deserialize, Serialize};
 
 /// Waiting requests are presumed to have taken their slots this long after their region claimed them.
-const TAKEN_WITHIN: Micros = Micros::millis(500);
+const WAITERS_TAKE_SLOTS_WITHIN: Micros = Micros::millis(500);
 
 /// How stale a forecast may be: the time that it takes to reach the leader, and then another region's copy of
 /// the pool.
-const SEEN_WITHIN: Micros = Micros::millis(250);
+const FORECAST_STALENESS_MAX: Micros = Micros::millis(250);
 
 /// In longer windows, a region that owes slots to a starved one expects to wait for them a little longer. In
 /// windows up to this long, it may itself be next when they become free.
@@ -181,18 +181,18 @@ impl<'a> SlotViewpoint<'a> {
         let Some(slots) = record.extra.slots().filter(|_| self.answers_claims(record)) else {
             return Default::default();
         };
-        let spare = (record.free_slots() - record.just_taken()).min(record.burst).or_zero();
+        let spare = (record.free_slots() - record.slots_taken_by_waiters()).min(record.burst).or_zero();
         let next = slots.forecast.steps().enumerate().find(|(_, (at, _))| *at > self.ledger.at);
         let horizon = match next {
-            Some((1.., (at, _))) if slots.forecast.is_shortened() => at.max(self.ledger.at + SEEN_WITHIN),
-            _ => self.ledger.at + SEEN_WITHIN,
+            Some((1.., (at, _))) if slots.forecast.is_shortened() => at.max(self.ledger.at + FORECAST_STALENESS_MAX),
+            _ => self.ledger.at + FORECAST_STALENESS_MAX,
         };
         let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
         // Slots that are only guessed to be taken count as possibly free, so that a guess denies no request.
         // But while a region is starved, no slot stays free.
         let mut all = self.ledger.records.iter().filter_map(|record| record.extra.slots());
         let is_contended = all.any(|slots| slots.starved_since.is_some());
-        let guessed = if is_contended { Tokens::ZERO } else { record.just_taken() };
+        let guessed = if is_contended { Tokens::ZERO } else { record.slots_taken_by_waiters() };
         (spare, early.min(record.occupied()) + guessed.min(record.burst - spare))
     }
 
@@ -237,8 +237,8 @@ impl<'a> SlotViewpoint<'a> {
     /// requests have probably just taken.
     fn occupied(&self, record: &LeaseRecord) -> Forecast {
         let steps = record.extra.slots().into_iter().flat_map(|slots| slots.forecast.steps());
-        let taken_at = self.ledger.at.min(record.requested_at + TAKEN_WITHIN);
-        let taken = (record.region != self.me).then(|| (taken_at + self.window, record.just_taken()));
+        let taken_at = self.ledger.at.min(record.requested_at + WAITERS_TAKE_SLOTS_WITHIN);
+        let taken = (record.region != self.me).then(|| (taken_at + self.window, record.slots_taken_by_waiters()));
         self.counted_from_now(steps.chain(taken))
     }
 
@@ -257,14 +257,14 @@ impl<'a> SlotViewpoint<'a> {
         let gain = |(at, tokens): (Micros, Tokens)| {
             let (gain, is_saved) = (tokens.min(left), yields && left + out_of_reach > record.burst);
             left -= gain;
-            gain.is_positive().then(|| (if is_saved { at + true_time(SAVED_FOR) } else { at }, gain))
+            gain.is_positive().then(|| (if is_saved { at + true_time(SLOTS_SAVED_FOR_STARVED) } else { at }, gain))
         };
         self.occupied(record).steps().filter_map(gain).collect::<Vec<_>>().into()
     }
 
     fn prospect(&self) -> SlotProspect {
         let view = self.view();
-        let (saved, until) = saved_for_others(self.capacity, self.ledger, self.me);
+        let (saved, until) = slots_saved_for_starved(self.capacity, self.ledger, self.me);
         let gains = self.others().map(|other| self.gains_from(other));
         let gains: Vec<_> = gains.chain([self.counted_from_now([(until, saved)])]).collect();
         let elsewhere: Vec<_> = self.others().map(|other| self.occupied(other)).collect();

@@ -29,7 +29,7 @@ use std::sync::Arc;
 /// How long a store's lost data may still be in use after its new data has begun, since clocks differ.
 pub(super) const CLOCK_SLACK: Micros = Micros::seconds(3);
 /// The most buckets with possibly lost usage that are examined for one policy when listing withheld tokens.
-const DOUBTED_MAX: usize = 2_048;
+const DOUBTED_BUCKETS_MAX: usize = 2_048;
 
 /// One bucket's limit, usage and missing tokens in its running window, in whole tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl Pool {
         (is_covered && self.runs_without_set_back(id, window)).then_some(())?;
         let (difference, is_frozen) = self.difference(id, bucket, window)?;
         let is_doubted = row.is_incomplete && self.limits.books.gaps_accepted_at(id).is_none()
-            || gaps().any(|gap| self.leaves_doubt(id, gap));
+            || gaps().any(|gap| self.gap_leaves_usage_in_doubt(id, gap));
         Some(Statement {
             policy: id,
             bucket,
@@ -139,7 +139,7 @@ impl Pool {
     pub(crate) fn difference(&self, id: u32, bucket: BucketId, window: Window) -> Option<(Tokens, bool)> {
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
         let (capacity, ledger) =
-            self.ledger_knowing(id, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)))?;
+            self.ledger_with_known_capacity(id, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)))?;
         (capacity.division.pooled && self.limits.given_back.has_counted(id, window.start)).then_some(())?;
         let is_lost =
             |(region, dataset_id): (RegionId, u64)| self.cluster.live_dataset_id(region) != Some(dataset_id);
@@ -194,7 +194,7 @@ impl Pool {
     /// Whether this gap leaves the policy's usage in doubt. False once an operator has given tokens back
     /// since the gap. Also false for a policy that gives back automatically, which accepts that a token may
     /// be spent twice.
-    pub(crate) fn leaves_doubt(&self, id: u32, gap: &Gap) -> bool {
+    pub(crate) fn gap_leaves_usage_in_doubt(&self, id: u32, gap: &Gap) -> bool {
         let is_accepted =
             gap.end().zip(self.limits.books.gaps_accepted_at(id)).is_some_and(|(end, at)| end <= at);
         let policy = self.limits.policies.policy(id);
@@ -211,7 +211,7 @@ impl Pool {
             && self.limits.policies.policy(id).is_some_and(|policy| keeps_books(policy))
             && self.limits.given_back.has_counted(id, start)
             && self.set_backs.concerning(Window { start, end: Micros::MAX }).next().is_none()
-            && !self.gaps.all().filter(marks_all).any(|gap| self.leaves_doubt(id, gap))
+            && !self.gaps.all().filter(marks_all).any(|gap| self.gap_leaves_usage_in_doubt(id, gap))
     }
 
     /// Whether the policy's statements are stable: no policy change, pass over all buckets or recount of
@@ -223,7 +223,7 @@ impl Pool {
         };
         self.cluster.feature_level() >= KEEPS_BOOKS
             && self.is_settled()
-            && !self.is_walking()
+            && !self.is_scanning_buckets()
             && self.limits.schedule(id).is_none_or(|schedule| schedule.awaited_version().is_none())
             && self
                 .cluster
@@ -246,11 +246,11 @@ impl Pool {
     pub(super) fn withheld_in_doubt(&self, id: u32, now: Micros) -> Option<Withholding> {
         (self.cluster.feature_level() >= KEEPS_BOOKS).then_some(())?;
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
-        let gaps = Vec::from_iter(self.gaps.all().filter(|gap| self.leaves_doubt(id, gap)));
+        let gaps = Vec::from_iter(self.gaps.all().filter(|gap| self.gap_leaves_usage_in_doubt(id, gap)));
         let named =
             gaps.iter().rev().flat_map(|gap| gap.buckets.iter().flatten().map(|of| (*of, &gap.region)));
         let (mut lacking, mut regions) = (BTreeMap::new(), BTreeSet::new());
-        for (bucket, region) in named.take(DOUBTED_MAX) {
+        for (bucket, region) in named.take(DOUBTED_BUCKETS_MAX) {
             if let Some(found) = self.statement(id, bucket).filter(|found| found.difference.is_positive()) {
                 lacking.insert(bucket, found);
                 regions.insert(Arc::clone(region));

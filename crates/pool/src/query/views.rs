@@ -34,7 +34,7 @@ pub struct RateView {
     pub due: Tokens,
     /// The burst of this region's fair share, leaving out what it cannot get: leases that nobody can return,
     /// and those of regions that seem partitioned.
-    pub due_of_rest: Tokens,
+    pub attainable_fair_burst: Tokens,
     /// Another region has recently sent a lease request for this bucket.
     pub is_shared: bool,
     /// The demand of all regions exceeds the pool's rate.
@@ -132,7 +132,7 @@ fn attainable_rates(
     let others =
         || ledger.records.iter().filter(|r| r.region != me.0 && ledger.counts(capacity, r)).zip(dues);
     let is_silent = |(r, due): (&LeaseRecord, &Rate)| {
-        r.rate.percent(SHORT_PERCENT) > *due && !rate::is_claiming(ledger, r)
+        r.rate.percent(SHORT_PERCENT) > *due && !rate::has_recent_request(ledger, r)
     };
     let silent = others().filter(|other| is_silent(*other)).map(|(r, _)| r.rate);
     let counted = ledger.records.iter().filter(|r| ledger.counts(capacity, r));
@@ -147,7 +147,7 @@ fn attainable_rates(
 /// How long a reported demand is trusted. A region that uses all of its rate reports more often than this.
 pub(super) const DEMAND_KNOWN_FOR: Micros = Micros::seconds(5);
 /// A region is busy if its requests come at least this often.
-const BUSY_GAP: Micros = Micros::seconds(1);
+const BUSY_REQUEST_INTERVAL: Micros = Micros::seconds(1);
 /// A region with less than this percentage of its fair share of the rate counts as short of it.
 const SHORT_PERCENT: i64 = 90;
 /// Replaces `SHORT_PERCENT` for a region that reports its demand by tenant, so that tenants get fair shares
@@ -177,11 +177,11 @@ impl Pool {
             // recent claim, do so even if this region has sent a lease request since: that may have left
             // before the claim arrived.
             let is_exact = goes_by_rate(capacity.rate, r.largest_cost, r.extra.mix());
-            let is_new = is_exact && rate::awaits_share(&ledger, r)
+            let is_new = is_exact && rate::has_recent_rate_claim(&ledger, r)
                 || ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
             let least =
                 due.percent(if r.extra.mix().is_some() { SHORT_OF_MIX_PERCENT } else { SHORT_PERCENT });
-            let is_short = is_new && rate::is_claiming(&ledger, r) && r.rate < least.min(r.demand);
+            let is_short = is_new && rate::has_recent_request(&ledger, r) && r.rate < least.min(r.demand);
             is_short.then(|| (rate::burst_for(&capacity, *due - r.rate).max(Tokens(1)), is_exact))
         };
         let shortages = || others().zip(&attainable).filter_map(short);
@@ -203,7 +203,7 @@ impl Pool {
             free_tokens: ledger.level.tokens,
             spare_elsewhere: others().map(heard).sum(),
             due: own_due(&dues),
-            due_of_rest: own_due(&attainable),
+            attainable_fair_burst: own_due(&attainable),
             is_shared: others().next().is_some(),
             is_contended: demands().map(|(_, demand)| demand.rate).sum::<Rate>() > capacity.division.rate,
             is_met: own_rate >= demand.rate.percent(99),
@@ -212,7 +212,7 @@ impl Pool {
             room_lacked_elsewhere: lacking().map(room).max().unwrap_or_default(),
             short_elsewhere: shortages().map(|(lacked, _)| lacked).sum(),
             is_shortage_vague: shortages().any(|(_, is_exact)| !is_exact),
-            is_booked_elsewhere: others().any(|r| r.is_booked(ledger.at)),
+            is_booked_elsewhere: others().any(|r| r.has_booked_turn(ledger.at)),
             lacked_here: own.map_or(Tokens::ZERO, |r| rate::unmet_claim(&ledger, r)),
             spare_on_record: own.map_or(Tokens::ZERO, |r| spare(&ledger, r)),
         })
@@ -240,7 +240,7 @@ impl Pool {
         raft_time: Micros,
         region: RegionId,
     ) -> Option<QuotaView> {
-        let (capacity, ledger) = self.ledger_knowing(policy, bucket, raft_time, known)?;
+        let (capacity, ledger) = self.ledger_with_known_capacity(policy, bucket, raft_time, known)?;
         if !capacity.windowed || !capacity.division.pooled || !self.cluster.allots_quotas() {
             return None;
         }
@@ -254,7 +254,7 @@ impl Pool {
         let left = allotments::available_to(&capacity, &ledger, Some(region));
         let is_budget = capacity.slot.policy().is_some_and(|policy| !policy.has_short_windows());
         let is_busy = |r: &LeaseRecord| {
-            r.region != region && !r.is_only_standing() && r.demand.during(BUSY_GAP) >= r.largest_cost
+            r.region != region && !r.is_only_standing() && r.demand.during(BUSY_REQUEST_INTERVAL) >= r.largest_cost
         };
         Some(QuotaView {
             is_drained: !left.is_positive()
@@ -320,7 +320,7 @@ pub(crate) fn spare(ledger: &Ledger, record: &LeaseRecord) -> Tokens {
 
 /// The tokens that a record's region probably has beyond its reserve, if the refill first pays this `debt`.
 pub(crate) fn spare_after(ledger: &Ledger, record: &LeaseRecord, debt: Tokens) -> Tokens {
-    if record.is_booked(ledger.at) {
+    if record.has_booked_turn(ledger.at) {
         return Tokens::ZERO;
     }
     let age = ledger.at - record.turn_end().unwrap_or_default().max(record.requested_at);

@@ -112,10 +112,10 @@ impl Pool {
     pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
         let quotas = RunningLimit::all(self, now).filter(|limit| limit.policy.permits().is_none());
         let of_quota =
-            |quota: RunningLimit<'_>| quota.of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
+            |quota: RunningLimit<'_>| quota.withholding_of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
         let all = quotas.filter_map(of_quota).chain(self.withheld_by_moves(now));
         all.map(|part| Withholding {
-            can_be_given_back: part.can_be_given_back && !self.is_walking(),
+            can_be_given_back: part.can_be_given_back && !self.is_scanning_buckets(),
             ..part
         })
         .collect()
@@ -123,7 +123,7 @@ impl Pool {
 
     /// The tokens that one quota withholds from every one of its buckets.
     pub(super) fn withholding_of(&self, id: u32, now: Micros) -> Option<Withholding> {
-        RunningLimit::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.of_any_size()
+        RunningLimit::of(self, id, &self.limits.policies.policy(id)?.limit, now)?.withholding_of_any_size()
     }
 }
 
@@ -173,12 +173,12 @@ impl<'a> RunningLimit<'a> {
 
     /// What is withheld from the policy's own limit, or else from the largest limit that a customer could
     /// have.
-    fn of_any_size(&self) -> Option<Withholding> {
+    fn withholding_of_any_size(&self) -> Option<Withholding> {
         self.withholding().or_else(|| self.withholding_of_largest_limit())
     }
 
     pub(super) fn withholding(&self) -> Option<Withholding> {
-        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.lost_but_unlisted()).collect())
+        self.sum(self.moved().into_iter().chain(self.lost()).chain(self.unlisted_data_losses()).collect())
     }
 
     /// What is withheld from the largest limit that a customer could have. The policy's own limit may be too
@@ -278,7 +278,7 @@ impl<'a> RunningLimit<'a> {
     /// The data losses that [`Self::lost`] misses although allotments were lost. Either the region reported
     /// its loss only after a later loss was given back, or the loss is less than a token of the policy's own
     /// limit.
-    fn lost_but_unlisted(&self) -> Vec<WithheldPart> {
+    fn unlisted_data_losses(&self) -> Vec<WithheldPart> {
         let cluster = &self.pool.cluster;
         let is_missed = self.recovers_losses()
             && self.pool.ledgers.lost.has_any(self.id, self.now)
@@ -299,7 +299,7 @@ impl<'a> RunningLimit<'a> {
         let lost = self
             .gaps()
             .filter_map(|(member, gaps, at)| Some((self.lost_share(member.id, gaps, at)?, member.name, at)));
-        let gone = self.pool.gone_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
+        let gone = self.pool.removed_regions_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
         lost.chain(gone.map(|member| (Tokens::ZERO, member.name, self.start))).map(|(tokens, name, at)| {
             WithheldPart { cause: WithheldBy::DataLoss(name), tokens, at: WindowsUntil::Before(at) }
         })
@@ -334,7 +334,7 @@ impl<'a> RunningLimit<'a> {
             false => Tokens::ZERO,
         };
         let knows_allotments =
-            self.knows_usage() || pool.keeps_lost_credit(id) || pool.ledgers.lost.of(id, at).is_positive();
+            self.knows_usage() || pool.tracks_lost_credit(id) || pool.ledgers.lost.of(id, at).is_positive();
         (tokens.is_positive() || is_new && knows_allotments).then_some(tokens)
     }
 }

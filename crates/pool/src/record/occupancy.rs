@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 
 /// How long the pool remembers the cost of the requests that waited for a lease. By then the region has
 /// reported whether they were admitted.
-const AWAITED_FOR: Micros = Micros::seconds(3);
+const WAITING_COST_TTL: Micros = Micros::seconds(3);
 /// How long newly freed slots are set aside for a starved region, one that keeps denying requests. That
 /// covers a denied caller who rounds its retry delay up to a whole second.
-pub(crate) const SAVED_FOR: Micros = Micros::millis(1_500);
+pub(crate) const SLOTS_SAVED_FOR_STARVED: Micros = Micros::millis(1_500);
 
 /// The slots that one region has occupied, and when they become free. Times are Raft times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub struct Occupancy {
 impl Occupancy {
     /// When the pool stops counting an ended lease, and when it stops counting the lease's kept part. Each is
     /// one window after the store last used it.
-    fn free_from(&self) -> Option<(Micros, Option<Micros>)> {
+    fn slots_free_from(&self) -> Option<(Micros, Option<Micros>)> {
         let window = if planted(Bug::SlotsEndWithLease) { Micros::ZERO } else { self.window };
         self.ended.map(|(lease, kept)| (lease + window, kept.map(|kept| kept.max(lease) + window)))
     }
@@ -85,7 +85,7 @@ impl LeaseRecord {
     }
 
     /// The free slots that waiting requests have probably taken since the region's report.
-    pub(crate) fn just_taken(&self) -> Tokens {
+    pub(crate) fn slots_taken_by_waiters(&self) -> Tokens {
         let awaited = self.extra.slots().map_or(Tokens::ZERO, |slots| slots.awaited);
         let is_served = self.free_slots() >= awaited.min(self.largest_cost);
         if is_served { awaited.min(self.free_slots()) } else { Tokens::ZERO }
@@ -94,7 +94,7 @@ impl LeaseRecord {
     /// Whether the region was starved of slots and has just been granted some, after its last lease request.
     pub(crate) fn has_turn(&self, now: Micros) -> bool {
         let served = self.extra.slots().and_then(|slots| slots.starved_since);
-        served.is_some_and(|at| at > self.requested_at && now < at + SAVED_FOR)
+        served.is_some_and(|at| at > self.requested_at && now < at + SLOTS_SAVED_FOR_STARVED)
     }
 
     /// Frees the slots that are due by `now`.
@@ -106,15 +106,15 @@ impl LeaseRecord {
         let freed = before - slots.above_reserve.max(self.burst);
         if freed.is_positive() {
             let due = slots.forecast.steps().take_while(|(at, _)| *at <= now).last();
-            slots.saved = (freed, due.map_or(now, |(at, _)| at) + SAVED_FOR);
+            slots.saved = (freed, due.map_or(now, |(at, _)| at) + SLOTS_SAVED_FOR_STARVED);
         }
         if slots.saved.1 <= now {
             slots.saved = Default::default();
         }
-        if self.requested_at + AWAITED_FOR <= now {
+        if self.requested_at + WAITING_COST_TTL <= now {
             slots.awaited = Tokens::ZERO;
         }
-        if self.requested_at + slots.window + SAVED_FOR <= now {
+        if self.requested_at + slots.window + SLOTS_SAVED_FOR_STARVED <= now {
             slots.starved_since = None;
         }
     }
@@ -131,7 +131,7 @@ impl LeaseRecord {
             IncarnationFate::Kept => slots.note_end(deadline, None),
             IncarnationFate::Ended { kept_until } => slots.note_end(deadline, Some(kept_until)),
         }
-        let Some((lease, kept)) = slots.free_from() else { return };
+        let Some((lease, kept)) = slots.slots_free_from() else { return };
         if kept.is_some_and(|end| end <= now) {
             self.kept = RateAndBurst::NONE;
         }
@@ -149,8 +149,8 @@ impl LeaseRecord {
         if !burst.is_positive() {
             return;
         }
-        debug_assert!(slots.ended.is_some() || !self.holds_any(), "new data ends the incarnation");
-        let (lease, kept) = slots.free_from().filter(|_| self.holds_any()).unwrap_or_default();
+        debug_assert!(slots.ended.is_some() || !self.holds_rate_or_burst(), "new data ends the incarnation");
+        let (lease, kept) = slots.slots_free_from().filter(|_| self.holds_rate_or_burst()).unwrap_or_default();
         let orphan = self.extra.orphan_or_new();
         orphan.add(RateAndBurst { burst, ..RateAndBurst::NONE }, lease.max(slots.forecast.end()));
         if let Some(until) = kept.filter(|_| self.kept.is_any()) {

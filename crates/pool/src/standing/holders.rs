@@ -4,7 +4,7 @@
 //! a time that advances with each of its heartbeats. The *kept part* of an allotment lasts an hour longer.
 
 use super::Covers;
-use super::kept::KeptParts;
+use super::kept::KeptStandingParts;
 use crate::allocate::offer::max_min;
 use crate::entry::{RegionId, StandingAsk};
 use quorate_bugs::{Bug, planted};
@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 /// The standing allotments of all regions together are at most this percentage of the pool. The rest serves
 /// requests that arrive in another region, and tenants whose usual region has failed.
-const HELD_MAX_PERCENT: i64 = 75;
+const STANDING_MAX_PERCENT: i64 = 75;
 /// In windows up to this long, the only active region may hold the whole pool if its requests wait. Such
 /// windows leave no time for a lease request, and the allotment ends with the cover if the region is lost.
 const BRIEF_WINDOW_MAX: Micros = Micros::seconds(2);
@@ -79,7 +79,7 @@ pub(crate) struct AllotmentSizing {
     pub(crate) kept_percent: i64,
     /// Whether the regions' kept parts are divided fairly among them. See
     /// [`SHARES_KEPT_PARTS`](crate::entry::SHARES_KEPT_PARTS).
-    pub(crate) shares_kept: bool,
+    pub(crate) divides_kept_parts_fairly: bool,
     /// The running window.
     pub(crate) window: Window,
 }
@@ -116,7 +116,7 @@ impl Holders {
 pub(super) struct BucketResizer<'a> {
     pub(super) name: BucketId,
     pub(super) holders: &'a mut Holders,
-    pub(super) kept: &'a mut KeptParts,
+    pub(super) kept: &'a mut KeptStandingParts,
     pub(super) covers: &'a Covers,
     pub(super) now: Micros,
 }
@@ -147,7 +147,7 @@ impl BucketResizer<'_> {
     /// Fits the allotments into a pool that has shrunk, and their kept parts to the policy.
     pub(super) fn fit(&mut self, sizing: &AllotmentSizing) {
         let mut left =
-            sizing.part(if sizing.is_brief() { 100 } else { HELD_MAX_PERCENT }).unwrap_or(Tokens::MAX);
+            sizing.part(if sizing.is_brief() { 100 } else { STANDING_MAX_PERCENT }).unwrap_or(Tokens::MAX);
         self.reduce(|holder| {
             let tokens = holder.tokens.min(left);
             left -= tokens;
@@ -167,7 +167,7 @@ impl BucketResizer<'_> {
         for (&StandingHolder { region, tokens, .. }, share) in
             self.holders.all.iter().zip(self.shares(most, sizing))
         {
-            let room = most - self.others(region).map(|other| self.kept_in(other, window)).sum();
+            let room = most - self.others(region).map(|other| self.kept_part_in_window(other, window)).sum();
             // Do not enlarge an unreachable region's kept part: it would not learn of that, and the other
             // regions would lack the tokens.
             let wanted = if self.is_heard(region) { tokens.min(room) } else { Tokens::ZERO };
@@ -181,7 +181,7 @@ impl BucketResizer<'_> {
     /// `most`. A share is limited by the holder's allotment, which reflects its demand.
     fn shares(&self, most: Tokens, sizing: &AllotmentSizing) -> Vec<Tokens> {
         let (all, scale) = (|| self.holders.all.iter(), sizing.scale);
-        if !sizing.shares_kept {
+        if !sizing.divides_kept_parts_fairly {
             return all().map(|_| Tokens::MAX).collect();
         }
         let silent = all().filter(|holder| !self.is_heard(holder.region));
@@ -207,7 +207,7 @@ impl BucketResizer<'_> {
         self.now < self.covers.of(region)
     }
 
-    fn kept_in(&self, holder: &StandingHolder, window: Window) -> Tokens {
+    fn kept_part_in_window(&self, holder: &StandingHolder, window: Window) -> Tokens {
         self.kept.counted(self.name, holder.region, window.start)
     }
 
@@ -218,9 +218,9 @@ impl BucketResizer<'_> {
         let (window, others) = (sizing.window, || self.others(ask.region));
         let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);
         let takes_all = ask.is_awaited && is_alone && sizing.is_brief();
-        let (most, step) = if takes_all { (100, 100) } else { (HELD_MAX_PERCENT, 50) };
+        let (most, step) = if takes_all { (100, 100) } else { (STANDING_MAX_PERCENT, 50) };
         let Some((pool, most)) = sizing.pool.zip(sizing.part(most)) else { return };
-        let counted = |holder: &StandingHolder| holder.counted_in(window).max(self.kept_in(holder, window));
+        let counted = |holder: &StandingHolder| holder.counted_in(window).max(self.kept_part_in_window(holder, window));
         let room = most - others().map(counted).sum();
         let is_room_coming = others().any(|holder| counted(holder) > holder.tokens);
         let all = &mut self.holders.all;

@@ -29,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The kept parts of all standing allotments. Empty below feature level 7. Times are cluster times.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct KeptParts {
-    buckets: LedgerMap<SmallVec<[KeptPart; 1]>>,
+pub(super) struct KeptStandingParts {
+    buckets: LedgerMap<SmallVec<[KeptStandingPart; 1]>>,
     /// For each region that has had a kept part: how many reductions it has acknowledged.
     regions: BTreeMap<RegionId, Reductions>,
     /// The policy ids of all `buckets`, and possibly some that no longer have a kept part.
@@ -39,7 +39,7 @@ pub(super) struct KeptParts {
 
 /// The part of one region's standing allotment that outlasts its cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct KeptPart {
+struct KeptStandingPart {
     region: RegionId,
     tokens: Tokens,
     /// The size before the last reduction. The region may take this much in windows that start before
@@ -69,7 +69,7 @@ struct Reductions {
 impl Reductions {
     /// The size that a kept `part` had before its reduction, if that still counts in a window with this
     /// `start`. Otherwise zero.
-    fn former_in(&self, part: &KeptPart, start: Micros) -> Tokens {
+    fn former_in(&self, part: &KeptStandingPart, start: Micros) -> Tokens {
         let known = if start > self.entered { self.acked } else { self.ended };
         if part.reduction > known && start < part.former_before { part.former } else { Tokens::ZERO }
     }
@@ -83,12 +83,12 @@ impl Reductions {
 
 /// The time until which a region with this `cover` may use its kept parts: they apply to windows that start
 /// before it.
-pub(super) fn kept_cover(cover: Micros) -> Micros {
+pub(super) fn kept_parts_apply_until(cover: Micros) -> Micros {
     cover + KEPT_IN_STORE
 }
 
-impl KeptParts {
-    fn part(&self, name: BucketId, region: RegionId) -> Option<&KeptPart> {
+impl KeptStandingParts {
+    fn part(&self, name: BucketId, region: RegionId) -> Option<&KeptStandingPart> {
         self.buckets.get(&name)?.iter().find(|part| part.region == region)
     }
 
@@ -128,12 +128,12 @@ impl KeptParts {
         let reductions = self.regions.entry(region).or_default();
         let Some(parts) = self.buckets.get_or_insert_with(name, SmallVec::new) else { return };
         let Some(part) = parts.iter_mut().find(|part| part.region == region) else {
-            return parts.push(KeptPart { region, tokens, ..KeptPart::default() });
+            return parts.push(KeptStandingPart { region, tokens, ..KeptStandingPart::default() });
         };
         if tokens < part.tokens && !planted(Bug::KeptStandingReducedAtOnce) {
             reductions.made = reductions.made.saturating_add(1);
             part.former = part.former.max(part.tokens);
-            (part.former_before, part.reduction) = (kept_cover(cover), reductions.made);
+            (part.former_before, part.reduction) = (kept_parts_apply_until(cover), reductions.made);
         }
         part.tokens = tokens;
     }

@@ -112,9 +112,9 @@ fn a_refund_just_after_the_date_expires_too_and_a_later_one_stays() {
 fn what_a_region_reports_late_is_paid_by_what_has_expired() {
     let mut shop = Shop::with(&[(1_000, None), (100, Some(14))]);
     shop.at(14);
-    assert!(shop.0.awaits_count(A, hour(14)) && !shop.0.awaits_count(A, hour(13)));
+    assert!(shop.0.expiry_awaits_report(A, hour(14)) && !shop.0.expiry_awaits_report(A, hour(13)));
     shop.report(A, 10, Some(14));
-    assert!(!shop.0.awaits_count(A, hour(15)));
+    assert!(!shop.0.expiry_awaits_report(A, hour(15)));
     shop.report(A, 90, None);
     shop.has(920, &[], 90);
     shop.at(20);

@@ -114,7 +114,7 @@ fn a_ledger_that_is_used_before_the_walk_gets_there_keeps_its_loss() {
         let mut pool = pool_of(customers, FEATURE_LEVEL);
         let ops = loss(&pool);
         enter(&mut pool, 100, ops);
-        assert_eq!(pool.is_walking(), customers == MANY);
+        assert_eq!(pool.is_scanning_buckets(), customers == MANY);
         let withheld = |pool: &Pool| {
             let of = |(id, bucket)| pool.reach(id, bucket, pool.raft_time(), B).out_of_reach();
             Vec::from_iter(buckets().into_iter().map(of))
@@ -151,9 +151,9 @@ fn assert_gives_as_one_entry(pools: [Pool; 2], ops: fn(&Pool) -> Vec<Op>) {
             // What a quota repays its credit moves between their pools and their rows.
             let [now, before, due] = [now + used, before[0] + before[1], due[0] + due[1]];
             assert!((now == before || now == due) && difference >= 0, "{before}, {now}, {due}: {difference}");
-            early += usize::from(now != before && pool.is_walking());
+            early += usize::from(now != before && pool.is_scanning_buckets());
         }
-        if pool.is_walking() {
+        if pool.is_scanning_buckets() {
             assert_eq!(enter(pool, 0, ops.clone()).policies, Some(PolicyOutcome::Refused));
         }
     });
@@ -191,7 +191,7 @@ fn a_walk_goes_on_from_a_snapshot_under_another_leader() {
     let go_on_elsewhere = |pool: &mut Pool, ops| {
         enter(pool, 100, ops);
         enter(pool, 50, vec![]);
-        assert!(pool.is_walking());
+        assert!(pool.is_scanning_buckets());
         let mut copy: Pool = postcard::from_bytes(&postcard::to_stdvec(pool).unwrap()).unwrap();
         assert!(copy == *pool);
         walk(pool, vec![], |_| {});
@@ -215,7 +215,7 @@ fn halfway() -> Pool {
     while books(&pool).iter().filter(|[.., difference]| *difference == 0).count() < FEW / 2 {
         enter(&mut pool, 100, std::mem::take(&mut ops));
     }
-    assert!(pool.is_walking());
+    assert!(pool.is_scanning_buckets());
     pool
 }
 

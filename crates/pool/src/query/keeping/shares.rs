@@ -9,7 +9,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use std::cmp::Reverse;
 
 /// How long the demand that a region has reported stays valid. A busy region reports twice in this time.
-const DEMAND_LASTS: Micros = Micros::seconds(10);
+const REPORTED_DEMAND_TTL: Micros = Micros::seconds(10);
 /// A region's need is this percentage of its demand, which leaves it some headroom.
 const HEADROOM_PERCENT: i64 = 125;
 /// Each region gets at least this percentage of an even share, since light demand goes unreported.
@@ -19,7 +19,7 @@ const SHORT_PERCENT: i64 = 80;
 
 /// One region's figures for dividing the kept parts. All are amounts of burst, or slots of a sliding limit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RegionPart {
+pub(super) struct RegionKeptShare {
     /// The kept part that the region should have.
     pub(super) due: Tokens,
     /// The kept part that the region has now.
@@ -32,11 +32,11 @@ pub(super) struct RegionPart {
     needed: Tokens,
 }
 
-impl RegionPart {
+impl RegionKeptShare {
     /// The amounts of a region whose lease is `held`, with nothing due yet.
     pub(super) fn of(capacity: &PoolCapacity<'_>, record: &LeaseRecord, held: Tokens, now: Micros) -> Self {
         let reserve = capacity.share_of(record.region);
-        let is_known = now < record.requested_at + DEMAND_LASTS;
+        let is_known = now < record.requested_at + REPORTED_DEMAND_TTL;
         let demand = record.demand.percent(if is_known { HEADROOM_PERCENT } else { 0 });
         let needed = match capacity.slides_over {
             Some(window) => demand.during(window) - reserve.burst,
@@ -55,8 +55,8 @@ impl RegionPart {
 /// Divides the burst `all` among the regions, and sets each one's `due`. There are three rounds: room for one
 /// request, then for the region's demand, then for the rest of its lease. If not every region can have room
 /// for a request, busy regions go first, and then those that keep most already.
-pub(super) fn divide(all: Tokens, shares: &mut [RegionPart]) {
-    let mut served: Vec<&mut RegionPart> = shares.iter_mut().collect();
+pub(super) fn divide(all: Tokens, shares: &mut [RegionKeptShare]) {
+    let mut served: Vec<&mut RegionKeptShare> = shares.iter_mut().collect();
     served.sort_by_key(|share| (!share.needed.is_positive(), Reverse(share.kept)));
     let mut left = all;
     served.retain_mut(|share| {
