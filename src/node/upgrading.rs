@@ -3,7 +3,7 @@
 
 use super::member::MemberDaemon;
 use quorate_os::durable;
-use quorate_pool::SAFE_DEFAULTS;
+use quorate_pool::LEVEL_SAFE_DEFAULTS;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub async fn mark_folder_when_upgraded(daemon: Arc<MemberDaemon>) {
     while is_upgrading(data_dir) {
         let level = daemon.raft().pool().read().cluster().feature_level();
         // A full disk is reported elsewhere, and this tries again.
-        if level < SAFE_DEFAULTS
+        if level < LEVEL_SAFE_DEFAULTS
             || durable::replace(&data_dir.join(FILE), format!("{level}\n").as_bytes()).is_err()
         {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -252,10 +252,10 @@ impl Log for AnyLog {
         }
     }
 
-    fn is_clock_new(&self) -> bool {
+    fn is_new_leader_without_entry(&self) -> bool {
         match self {
-            Self::Small(log) => log.is_clock_new(),
-            Self::Openraft(log) => log.is_clock_new(),
+            Self::Small(log) => log.is_new_leader_without_entry(),
+            Self::Openraft(log) => log.is_new_leader_without_entry(),
         }
     }
 

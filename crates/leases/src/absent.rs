@@ -245,7 +245,7 @@ impl LevelsAfterChange {
 /// Whether the policy's absent buckets have been made full, and no change has lowered them since. An operator
 /// can do that, and so does a move of tokens in a cluster where only one region serves.
 fn is_given_back(pool: &Pool, policy: u32, me: RegionId) -> bool {
-    (pool.limits().given_back_at(policy).is_some() || pool.cluster().has_one_holder())
+    (pool.limits().given_back_at(policy).is_some() || pool.cluster().has_one_serving_region())
         && pool.initial_level(policy, me).is_none()
 }
 
@@ -342,7 +342,7 @@ mod tests {
 
     #[tokio::test]
     async fn in_an_older_log_only_a_note_makes_absent_buckets_full() {
-        let (pool, mut levels, store) = reduced(quorate_pool::LIVENESS_LEASES - 1).await;
+        let (pool, mut levels, store) = reduced(quorate_pool::LEVEL_LIVENESS_LEASES - 1).await;
         assert_eq!(tokens(&mut levels, &pool, &store), Some(5));
         let (_, key) = levels.next_note.unwrap().levels[0];
         let note = postcard::to_stdvec(&vec![(None::<InitialLevel>, key)]).unwrap();

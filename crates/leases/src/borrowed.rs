@@ -13,7 +13,7 @@ use quorate_limiter::Core;
 use quorate_limiter::cluster_time::ClusterTime;
 use quorate_limiter::demand::{BucketDemand, DemandSample, DemandTable};
 use quorate_pool::{
-    KnownCapacity, Op, OpenWindow, Pool, RegionDemand, RegionId, StandingAllotment, StandingAsk,
+    KnownCapacity, Op, OpenWindow, Pool, RegionDemand, RegionId, StandingAllotment, StandingAllotmentRequest,
 };
 use quorate_quota::amount::{DRIFT_PPM, Level, Micros, Tokens};
 use quorate_quota::bucket::{BucketId, Lease};
@@ -138,7 +138,7 @@ impl BorrowedBucket {
     pub fn open_window(&self, plan: &LeasePlan, region: RegionId, saves_memory: bool) -> Option<Op> {
         let (name, window) = self.demand.name().zip(self.demand.window)?;
         let is_awaited = plan.shortfall.is_positive();
-        let ask = plan.asks_more.then_some(StandingAsk { region, is_awaited, saves_memory });
+        let ask = plan.asks_more.then_some(StandingAllotmentRequest { region, is_awaited, saves_memory });
         Some(Op::OpenWindow(OpenWindow { policy: self.demand.policy, name, start: window.start, ask }))
     }
 

@@ -4,7 +4,7 @@
 
 use quorate_clock as clock;
 use quorate_limiter::cluster_time::Anchor;
-use quorate_pool::{COUNTS_EXACTLY, ClockReport, Op};
+use quorate_pool::{LEVEL_EXACT_SINGLE_REGION, ClockReport, Op};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
 use quorate_region::Region;
@@ -90,7 +90,7 @@ impl ClockReports {
             self.readings.pop_front();
         }
         let report = ClockReport { region: me, wall_clock: wall };
-        let is_steady = set_backs > 0 || steady.holds_steps() && level >= COUNTS_EXACTLY;
+        let is_steady = set_backs > 0 || steady.holds_steps() && level >= LEVEL_EXACT_SINGLE_REGION;
         Some(Op::ReportClock { report, set_backs: is_steady.then_some(set_backs) })
     }
 }

@@ -2,7 +2,7 @@
 //! on a pool and two stores. The limit is 100/s with a burst of 100, and has no reserves.
 
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
-use quorate_pool::{FEATURE_LEVEL, LeaseRequest, NAMES_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
+use quorate_pool::{FEATURE_LEVEL, LeaseRequest, LEVEL_REQUEST_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{AbsentBucket, DebtRule, Lease, LeaseEnd, ReserveShape, ShrinkTarget};
 use quorate_store::memory::MemoryStore;
@@ -161,12 +161,12 @@ async fn late_retry(feature_level: u32) -> u32 {
 
 #[tokio::test]
 async fn a_return_that_outlasts_its_lease_admits_nothing_more() {
-    let (now, before) = (late_return(FEATURE_LEVEL).await, late_return(NAMES_INCARNATIONS - 1).await);
+    let (now, before) = (late_return(FEATURE_LEVEL).await, late_return(LEVEL_REQUEST_INCARNATIONS - 1).await);
     assert!((99..=100).contains(&now) && before > 110, "{now} pass, and {before} by the former rule");
 }
 
 #[tokio::test]
 async fn a_retry_that_outlasts_its_lease_admits_nothing_more() {
-    let (now, before) = (late_retry(FEATURE_LEVEL).await, late_retry(NAMES_INCARNATIONS - 1).await);
+    let (now, before) = (late_retry(FEATURE_LEVEL).await, late_retry(LEVEL_REQUEST_INCARNATIONS - 1).await);
     assert!((98..=100).contains(&now) && before > 110, "{now} pass, and {before} by the former rule");
 }

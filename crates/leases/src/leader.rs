@@ -27,7 +27,7 @@ impl LeaderDuties {
         // wall clock. Regions notice that only when they apply a new entry. Until they report their clocks
         // again, the pool may refuse requests for the current window, and scheduled changes are late.
         let needs_time = || region.core().active().has_windows || region.pool().scheduled().count() > 0;
-        let has_lost_time = || region.raft().is_clock_new() && needs_time();
+        let has_lost_time = || region.raft().is_new_leader_without_entry() && needs_time();
         !self.ticked.is_within(RETRY_INTERVAL, now)
             && (has_lost_time() || region.pool().needs_ticks())
             && region.raft().is_leader()

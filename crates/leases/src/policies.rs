@@ -275,7 +275,7 @@ impl RegionShares<'_> {
                     active.share == self.share(view)
                         && active.previous_share == pool.limits().capped_reserve(id, me, cluster_time)
                         && active.was_never_pooled == pool.limits().was_never_pooled(id)
-                        && (active.past, active.is_sole) == (self.past(view), pool.cluster().has_one_holder())
+                        && (active.past, active.is_sole) == (self.past(view), pool.cluster().has_one_serving_region())
                         && active.permit_lifetime == pool.limits().permit_lifetime(id, raft_time)
                 })
             })
@@ -310,6 +310,6 @@ impl RegionShares<'_> {
         active.was_never_pooled = pool.limits().was_never_pooled(id);
         active.past = self.past(view);
         active.permit_lifetime = pool.limits().permit_lifetime(id, raft_time);
-        active.with_sole_region(pool.cluster().has_one_holder())
+        active.with_sole_region(pool.cluster().has_one_serving_region())
     }
 }

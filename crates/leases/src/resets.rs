@@ -462,7 +462,7 @@ impl DueReset {
     fn lease_emptied_burst(&self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
         let (pool, now) = (region.pool(), clock::now());
         if self.correction.is_some()
-            && pool.cluster().has_one_holder()
+            && pool.cluster().has_one_serving_region()
             && pool.leases_rate(self.policy)
             && let Some(me) = region.id()
             && let Some(tracked) =

@@ -231,7 +231,7 @@ fn routine_maintenance(lease: &RateLease, raft_time: Micros) -> Option<Maintenan
     if lease.requested_at + lasts < raft_time {
         return Some(MaintenanceRequest::Return);
     }
-    (lease.has_wrong_kept_part || lease.has_wrong_stock).then_some(MaintenanceRequest::Renew)
+    (lease.has_wrong_kept_part || lease.needs_stock_adjustment).then_some(MaintenanceRequest::Renew)
 }
 
 impl ShrunkPolicies {

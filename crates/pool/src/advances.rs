@@ -64,8 +64,8 @@ impl AdvancePart {
 
     /// The most tokens that the quotas can repay of this part: the fewest that any of them has unspent,
     /// within the size that it had when the credit paid.
-    fn room(&self, fills: &[WindowFill]) -> i64 {
-        let room = |((fill, size), corrected): ((&WindowFill, &i64), &i64)| {
+    fn room(&self, fills: &[QuotaWindowSpending]) -> i64 {
+        let room = |((fill, size), corrected): ((&QuotaWindowSpending, &i64), &i64)| {
             fill.limit.min(size.saturating_add(*corrected)).saturating_sub(fill.spent)
         };
         fills.iter().zip(&self.sizes).zip(&self.corrected).map(room).min().unwrap_or(0)
@@ -74,7 +74,7 @@ impl AdvancePart {
 
 /// The limit and spending of a quota's window, in whole tokens. The default value has no tokens left.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct WindowFill {
+pub(super) struct QuotaWindowSpending {
     /// The quota's size, including corrections.
     pub(super) limit: i64,
     pub(super) spent: i64,
@@ -98,7 +98,7 @@ impl Advance {
 
     /// The repayment that is due now, given how full each quota's window is (`fills`). No more than `most`
     /// tokens move in either direction.
-    pub(super) fn due(&self, fills: &[WindowFill], most: i64) -> Repayment {
+    pub(super) fn due(&self, fills: &[QuotaWindowSpending], most: i64) -> Repayment {
         let owed = self.owed();
         if owed < 0 {
             let mut left = self.overpaid().min(most).saturating_neg();
@@ -213,7 +213,7 @@ impl Advances {
         part.totals.push((source, total));
     }
 
-    pub(super) fn note_repaid(&mut self, id: BucketId, repayment: &Repayment) {
+    pub(super) fn record_repayment(&mut self, id: BucketId, repayment: &Repayment) {
         let parts = self.all.get_mut_cow(&key(id)).into_iter().flat_map(|advance| &mut advance.parts);
         parts.zip(&repayment.0).for_each(|(part, tokens)| part.repaid = part.repaid.saturating_add(*tokens));
     }

@@ -31,7 +31,7 @@ pub(crate) use self::pauses::PauseList;
 use super::Pool;
 use super::compression;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, Op, PolicyOutcome, ReportedFrom, ResetRefusal,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, Op, PolicyOutcome, UsageReportOrigin, ResetRefusal,
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;
@@ -85,7 +85,7 @@ impl Pool {
         self.expire_credit(&mut applied);
         self.walk_statements();
         let step = EVICT_STEP.saturating_add(ops.len());
-        let due = self.ledgers.evictions_due(&self.cluster, elapsed);
+        let due = self.ledgers.ledgers_due_for_scan(&self.cluster, elapsed);
         self.ledgers.evict(&mut self.limits, &self.cluster, step.max(due));
         self.sweep_standing(elapsed);
         self.sweep_pauses();
@@ -171,9 +171,9 @@ impl Pool {
             }
             Op::LimitUsage(_) => {}
             Op::ReportUsage(report, source) => match *source {
-                ReportedFrom::Store => self.report_usage(report, None, rows_max, applied),
-                ReportedFrom::StoreWithGap => self.report_gap(report, rows_max, applied),
-                ReportedFrom::LostDataset(id) => self.report_usage(report, Some(id), rows_max, applied),
+                UsageReportOrigin::Store => self.report_usage(report, None, rows_max, applied),
+                UsageReportOrigin::StoreWithGap => self.report_gap(report, rows_max, applied),
+                UsageReportOrigin::LostDataset(id) => self.report_usage(report, Some(id), rows_max, applied),
             },
             Op::ReportGaps(report) => self.report_gaps(report),
             Op::EndGaps(region) => self.end_gaps(region),

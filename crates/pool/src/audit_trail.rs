@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The most policy changes that the trail keeps.
-pub const CHANGES_KEPT: usize = 100;
+pub const POLICY_CHANGES_KEPT: usize = 100;
 /// The most bytes that the trail's policy changes take when encoded. The newest change is always kept.
 const CHANGES_BYTES_MAX: usize = 8 * 1_024 * 1_024;
 /// The most resets that the trail keeps.
@@ -118,7 +118,7 @@ impl AuditTrail {
 
     fn is_too_large(&self) -> bool {
         let bytes = self.changes.iter().fold(0_usize, |sum, (_, bytes)| sum.saturating_add(*bytes));
-        self.changes.len() > CHANGES_KEPT || self.changes.len() > 1 && bytes > CHANGES_BYTES_MAX
+        self.changes.len() > POLICY_CHANGES_KEPT || self.changes.len() > 1 && bytes > CHANGES_BYTES_MAX
     }
 }
 

@@ -20,7 +20,7 @@ const SWEEP_STEP: usize = 16_384;
 /// level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Books {
-    entries: SharedMap<BucketId, BookEntry>,
+    entries: SharedMap<BucketId, BucketBalanceAdjustment>,
     /// The buckets of `entries`, ordered by the end of their windows.
     ending: SharedMap<(Micros, BucketId), ()>,
     /// By policy id: the cluster time at which an operator last gave withheld tokens back. With that, the
@@ -41,7 +41,7 @@ pub(super) struct PendingGiveBack {
 
 /// One bucket's adjustment, and the drifts that regions have reported for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct BookEntry {
+struct BucketBalanceAdjustment {
     policy: u32,
     /// The tokens added to the bucket's pool so that it agrees with the usage. May be negative.
     added: Tokens,
@@ -72,7 +72,7 @@ impl Books {
     }
 
     /// The cluster time of an operator's last give-back for the policy, which accepts earlier gaps in usage.
-    pub(super) fn gaps_accepted_at(&self, policy: u32) -> Option<Micros> {
+    pub(super) fn usage_gaps_accepted_at(&self, policy: u32) -> Option<Micros> {
         self.gaps_accepted.get(&policy).copied()
     }
 
@@ -122,11 +122,11 @@ impl Books {
         self.gaps_accepted.insert(policy, now);
     }
 
-    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut BookEntry {
+    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut BucketBalanceAdjustment {
         if self.entries.get(&bucket).is_none() {
             self.ending.insert_cow((end, bucket), ());
         }
-        self.entries.get_or_insert_cow(bucket, || BookEntry { policy, ..BookEntry::default() })
+        self.entries.get_or_insert_cow(bucket, || BucketBalanceAdjustment { policy, ..BucketBalanceAdjustment::default() })
     }
 
     /// Drops windows that have ended by cluster time `now`.

@@ -24,9 +24,9 @@ const AHEAD_MAX: Micros = Micros::seconds(2);
 /// The regions that missed a change of a quota's time zone. Maps the policy id and region to the cluster time
 /// from which new windows give the region a reserve again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LateRegions(BTreeMap<(u32, RegionId), Micros>);
+pub(super) struct RegionsLateForZoneChange(BTreeMap<(u32, RegionId), Micros>);
 
-impl LateRegions {
+impl RegionsLateForZoneChange {
     pub(super) fn until(&self, policy: u32, region: RegionId) -> Option<Micros> {
         self.0.get(&(policy, region)).copied()
     }

@@ -82,7 +82,7 @@ impl PoolCapacity<'_> {
 
     /// Whether leases hold only slots (of a concurrency or sliding limit) and no tokens that must refill. All
     /// free burst can then be granted at once.
-    pub(super) fn has_no_tokens(&self) -> bool {
+    pub(super) fn leases_only_slots(&self) -> bool {
         self.permits || self.slides_over.is_some()
     }
 

@@ -10,11 +10,11 @@
 
 mod wire;
 
-use super::cluster_time::{ClockLead, ClockSample, WallClocks};
-use super::datasets::{DatasetNotes, Datasets};
+use super::cluster_time::{RegionClocksAhead, ClockSample, WallClocks};
+use super::datasets::{DatasetGapsAndOffers, Datasets};
 use super::entry::{Applied, Gaps, Join, LeaseRequest, OfferDataset, RegionId, TakeOver};
 use super::ledger::Ledger;
-use super::liveness::{IncarnationFate, LivenessTable};
+use super::liveness::{LeaseValidity, LivenessTable};
 use super::members::{Member, MemberPhase, Members};
 use super::record::{LeaseRecord, REQUEST_AGE_MAX};
 use quorate_bugs::{Bug, planted};
@@ -35,12 +35,12 @@ pub struct Cluster {
     pub(super) feature_level: u32,
     pub(super) clocks: WallClocks,
     /// How far the regions' clocks may be ahead of cluster time.
-    pub(super) lead: ClockLead,
+    pub(super) lead: RegionClocksAhead,
     /// Each region's deadline for its leases. The leases end when the region's dataset in `datasets` is
     /// replaced.
     pub(super) liveness: LivenessTable,
     pub(super) datasets: Datasets,
-    pub(super) dataset_notes: DatasetNotes,
+    pub(super) dataset_notes: DatasetGapsAndOffers,
 }
 
 impl Cluster {
@@ -143,7 +143,7 @@ impl Cluster {
     /// that is dated after `now` is redated to `now`.
     pub(super) fn set_back(&mut self, now: Micros) {
         self.clocks.set_back(now, self.raft_time);
-        self.lead = ClockLead::default();
+        self.lead = RegionClocksAhead::default();
         for (_, gaps) in self.dataset_notes.gaps.values_mut() {
             (gaps.store, gaps.accounts) = (gaps.store.map(|until| until.min(now)), gaps.accounts.min(now));
         }
@@ -151,7 +151,7 @@ impl Cluster {
 
     /// The latest cluster time that any region's own clock may have reached while it still used an older
     /// policy version's shares. `None` until cluster time has caught up after an election.
-    pub(super) fn furthest_time(&self) -> Option<Micros> {
+    pub(super) fn latest_region_time(&self) -> Option<Micros> {
         Some(self.caught_up_time()?.max(self.lead.acknowledged()))
     }
 }
@@ -296,10 +296,10 @@ impl Cluster {
     #[must_use]
     pub fn held(&self, record: &LeaseRecord) -> RateAndBurst {
         match record.tied_incarnation().map(|incarnation| self.liveness.fate(record.region, incarnation)) {
-            Some(IncarnationFate::Live) => record.held(),
-            Some(IncarnationFate::Kept) => record.kept,
+            Some(LeaseValidity::Live) => record.held(),
+            Some(LeaseValidity::Kept) => record.kept,
             None if record.expires > self.raft_time && !record.is_allotment() => record.held(),
-            Some(IncarnationFate::Ended { .. }) | None => RateAndBurst::NONE,
+            Some(LeaseValidity::Ended { .. }) | None => RateAndBurst::NONE,
         }
     }
 

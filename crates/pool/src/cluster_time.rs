@@ -120,14 +120,14 @@ impl WallClocks {
 /// How far regions' clocks may be ahead of cluster time. A region without a leader runs on by its own clock.
 /// Cluster time instead lags after an election, and pauses when wall clocks step back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ClockLead {
+pub(super) struct RegionClocksAhead {
     /// The latest time that any region had reached when it acknowledged a policy version.
     acknowledged: Micros,
     /// The members that have reported their clocks in the current term.
     reported: BTreeSet<RegionId>,
 }
 
-impl ClockLead {
+impl RegionClocksAhead {
     pub(super) fn note_ack(&mut self, reached: Micros) {
         self.acknowledged = self.acknowledged.max(reached.min(WALL_MAX));
     }

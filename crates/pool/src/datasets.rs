@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 
 /// The identity of the data in each region's store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Datasets(BTreeMap<RegionId, NamedDataset>);
+pub(super) struct Datasets(BTreeMap<RegionId, DatasetEpochs>);
 
 /// A dataset's id, and the epochs in which its region has reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct NamedDataset {
+struct DatasetEpochs {
     dataset_id: u64,
     /// The region's first epoch with this data.
     first_epoch: u64,
@@ -30,10 +30,10 @@ impl Datasets {
         if nonce != report.nonce || epoch == 0 {
             return false;
         }
-        let new = NamedDataset { dataset_id: report.dataset_id, first_epoch: epoch, last_epoch: epoch };
+        let new = DatasetEpochs { dataset_id: report.dataset_id, first_epoch: epoch, last_epoch: epoch };
         let identity = self.0.entry(report.region).or_insert(new);
         let is_same = identity.dataset_id == report.dataset_id || planted(Bug::AllotmentBackAfterLoss);
-        *identity = if is_same { NamedDataset { last_epoch: epoch, ..*identity } } else { new };
+        *identity = if is_same { DatasetEpochs { last_epoch: epoch, ..*identity } } else { new };
         !is_same
     }
 
@@ -59,7 +59,7 @@ impl Datasets {
 /// What the regions have reported about their datasets: which quota windows each has lost, and whether a
 /// standby daemon may take it over. Each value has the dataset's id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DatasetNotes {
+pub(super) struct DatasetGapsAndOffers {
     pub(super) gaps: BTreeMap<RegionId, (u64, Gaps)>,
     pub(super) offers: BTreeMap<RegionId, u64>,
 }

@@ -10,14 +10,14 @@ use quorate_quota::amount::Micros;
 use serde::{Deserialize, Serialize};
 
 /// The most future expiry dates of one balance. As many past dates are remembered.
-pub const DATES_MAX: usize = 16;
+pub const EXPIRY_DATES_MAX: usize = 16;
 /// The most payments from parts that are remembered for refunds. A refund of an older one goes to the credit
 /// that never expires.
 const PAYMENTS_MAX: usize = 64;
 
 /// The top-ups of a balance that share one expiry date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatedPart {
+pub struct ExpiringCreditPart {
     /// The expiry date, in cluster time.
     pub expires: Micros,
     /// The cluster time of the part's first top-up.
@@ -40,7 +40,7 @@ pub enum ExpiryStage {
     Final,
 }
 
-impl DatedPart {
+impl ExpiringCreditPart {
     /// Whether the part has expired, and the expired amount may still change.
     fn is_closing(&self) -> bool {
         matches!(self.stage, ExpiryStage::Counting | ExpiryStage::Settling(_))
@@ -49,13 +49,13 @@ impl DatedPart {
 
 /// The expiring parts of one prepaid balance, and what each has paid.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DatedCredit {
+pub struct ExpiringCredit {
     /// The [id](crate::PolicyView::id) of the credit's policy.
     pub policy: u32,
     /// The balance's usage that has been charged to the parts so far.
     used: i64,
     /// Sorted by expiry date.
-    pub(super) parts: Vec<DatedPart>,
+    pub(super) parts: Vec<ExpiringCreditPart>,
     /// Which parts have paid, oldest payment first: each part's expiry date and the tokens. `None` stands for
     /// the credit that never expires.
     payments: Vec<(Option<Micros>, i64)>,
@@ -63,22 +63,22 @@ pub struct DatedCredit {
     forgotten: i64,
 }
 
-fn unspent<'a>(parts: impl Iterator<Item = &'a DatedPart>) -> i64 {
+fn unspent<'a>(parts: impl Iterator<Item = &'a ExpiringCreditPart>) -> i64 {
     parts.map(|part| part.unspent).fold(0, i64::saturating_add)
 }
 
-impl DatedCredit {
+impl ExpiringCredit {
     pub(super) fn new(policy: u32) -> Self {
         Self { policy, ..Self::default() }
     }
 
     /// The parts that have not expired yet, the first to expire first.
-    pub fn valid(&self) -> impl Iterator<Item = &DatedPart> {
+    pub fn valid(&self) -> impl Iterator<Item = &ExpiringCreditPart> {
         self.parts.iter().filter(|part| part.stage == ExpiryStage::Valid)
     }
 
     /// The most recently expired parts, the oldest first.
-    pub fn past(&self) -> impl DoubleEndedIterator<Item = &DatedPart> {
+    pub fn past(&self) -> impl DoubleEndedIterator<Item = &ExpiringCreditPart> {
         self.parts.iter().filter(|part| part.stage != ExpiryStage::Valid)
     }
 
@@ -100,7 +100,7 @@ impl DatedCredit {
         self.parts.iter().any(|part| part.stage != ExpiryStage::Final)
     }
 
-    pub(super) fn part_mut(&mut self, expires: Micros) -> Option<&mut DatedPart> {
+    pub(super) fn part_mut(&mut self, expires: Micros) -> Option<&mut ExpiringCreditPart> {
         self.parts.iter_mut().find(|part| part.expires == expires)
     }
 
@@ -113,7 +113,7 @@ impl DatedCredit {
         } else if more < 0 {
             self.refund(more.saturating_neg());
         } else {
-            let is_late = |part: &DatedPart| {
+            let is_late = |part: &ExpiringCreditPart| {
                 part.stage == ExpiryStage::Counting
                     && counted_until < part.expires
                     && !planted(Bug::LateUsageMissesPromotion)
@@ -147,16 +147,16 @@ impl DatedCredit {
 
     /// Pays the balance's debt from the parts that have just expired. `size` is as for [`Self::fit`].
     pub(super) fn cover_debt(&mut self, size: i64) {
-        self.spend(self.balance(size).saturating_neg(), DatedPart::is_closing);
+        self.spend(self.balance(size).saturating_neg(), ExpiringCreditPart::is_closing);
     }
 
     fn balance(&self, size: i64) -> i64 {
         size.saturating_sub(self.expired()).saturating_sub(self.used)
     }
 
-    /// Whether a top-up with this expiry date stays within `DATES_MAX` different dates.
+    /// Whether a top-up with this expiry date stays within `EXPIRY_DATES_MAX` different dates.
     pub(super) fn has_room(&self, expires: Micros) -> bool {
-        self.valid().count() < DATES_MAX || self.valid().any(|part| part.expires == expires)
+        self.valid().count() < EXPIRY_DATES_MAX || self.valid().any(|part| part.expires == expires)
     }
 
     /// Adds a top-up at cluster time `now`, which is before it `expires`.
@@ -164,7 +164,7 @@ impl DatedCredit {
         if let Err(at) = self.parts.binary_search_by_key(&expires, |part| part.expires) {
             self.parts.insert(
                 at,
-                DatedPart { expires, since: now, amount: 0, unspent: 0, stage: ExpiryStage::Valid },
+                ExpiringCreditPart { expires, since: now, amount: 0, unspent: 0, stage: ExpiryStage::Valid },
             );
         }
         self.resize(expires, amount);
@@ -186,9 +186,9 @@ impl DatedCredit {
         unspent.min(0).saturating_neg()
     }
 
-    /// Folds the oldest expired parts into one total, so that at most `DATES_MAX` are remembered.
+    /// Folds the oldest expired parts into one total, so that at most `EXPIRY_DATES_MAX` are remembered.
     pub(super) fn forget_oldest(&mut self) {
-        while self.past().count() > DATES_MAX
+        while self.past().count() > EXPIRY_DATES_MAX
             && self.parts.first().is_some_and(|of| of.stage == ExpiryStage::Final)
         {
             self.forgotten = self.forgotten.saturating_add(self.parts.remove(0).unspent);
@@ -196,12 +196,12 @@ impl DatedCredit {
     }
 
     /// Takes `tokens` from the parts that `may_pay`. Returns the tokens that they could not cover.
-    fn spend(&mut self, mut tokens: i64, may_pay: impl Fn(&DatedPart) -> bool) -> i64 {
+    fn spend(&mut self, mut tokens: i64, may_pay: impl Fn(&ExpiringCreditPart) -> bool) -> i64 {
         let mut order = Vec::from_iter(self.parts.iter_mut().filter(|part| may_pay(part)));
         if planted(Bug::LatestExpirySpentFirst) {
             order.reverse();
         }
-        let pay = |part: &mut DatedPart| {
+        let pay = |part: &mut ExpiringCreditPart| {
             let paid = part.unspent.min(tokens).max(0);
             (part.unspent, tokens) = (part.unspent.saturating_sub(paid), tokens.saturating_sub(paid));
             (*part, paid)

@@ -125,7 +125,7 @@ impl RegionDemand<'_> {
 /// costs over a second of the rate: such requests are too few to measure, and are better served from other
 /// regions' spare tokens. With a `mix`, which sets priorities, regions always keep to their shares.
 #[must_use]
-pub fn goes_by_rate(rate: Rate, largest_cost: Tokens, mix: Option<&DemandMix>) -> bool {
+pub fn keeps_to_fair_rate_share(rate: Rate, largest_cost: Tokens, mix: Option<&DemandMix>) -> bool {
     mix.is_some() || rate.during(Micros::seconds(1)) >= largest_cost
 }
 

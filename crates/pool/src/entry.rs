@@ -20,14 +20,14 @@ mod recovery;
 
 pub use super::legacy::loans::LendReserve;
 pub use super::legacy::ops::LegacyOp;
-pub use books::{AdvanceReport, Reconcile, Reconciled};
+pub use books::{AdvanceReport, Reconcile, BucketToReconcile};
 pub use customers::{
-    Counted, CustomerChange, CustomerRefusal, ReportedFrom, Resize, Restart, SetCustomers, TopUp, TopUpKind,
+    Counted, CustomerChange, CustomerRefusal, UsageReportOrigin, Resize, Restart, SetCustomers, TopUp, TopUpKind,
     UsageCount, UsageReport,
 };
 pub use erasures::{ConfirmErasures, Erase};
 pub use estimates::EstimateReport;
-pub use gaps::{GapReport, ReplicaFate};
+pub use gaps::{GapReport, ReplicaUsageOutcome};
 pub use recovery::{
     DescribeDataset, Gaps, GiveBack, GiveBackScope, OfferDataset, Recounted, SetBack, TakeOver,
 };
@@ -95,7 +95,7 @@ pub enum Op {
         policies: Vec<Policy>,
     },
     /// A region requests, renews or returns a lease with its own expiry time. That is a lease of permits, or
-    /// below [`LIVENESS_LEASES`] of a token bucket.
+    /// below [`LEVEL_LIVENESS_LEASES`] of a token bucket.
     RequestLease(LeaseRequest),
     /// A region begins a new epoch, after its daemon or store has lost state.
     Join(Join),
@@ -103,7 +103,7 @@ pub enum Op {
     Ack {
         ack: Ack,
         /// The latest cluster time that the region has reached by its own clock. `None` below
-        /// [`LIVENESS_LEASES`].
+        /// [`LEVEL_LIVENESS_LEASES`].
         reached: Option<Micros>,
     },
     /// Adds a region to the cluster.
@@ -163,7 +163,7 @@ pub enum Op {
         expires: Option<Micros>,
     },
     /// A region reports the usage that it has counted.
-    ReportUsage(Box<UsageReport>, ReportedFrom),
+    ReportUsage(Box<UsageReport>, UsageReportOrigin),
     /// Sets the quotas of some buckets to the limit overrides that their requests carry.
     Resize(Vec<Resize>),
     /// A region reports the windows whose spending its store has lost.
@@ -189,7 +189,7 @@ pub enum Op {
     /// A region takes, resizes or returns its lease of a token bucket.
     RequestTokens {
         request: RateRequest,
-        terms: Box<RateTerms>,
+        terms: Box<TokenLeaseOptions>,
         /// How the demand divides among classes and tenants, for a bucket with `yield` or `fair_by`.
         mix: Option<Box<DemandMix>>,
     },
@@ -233,7 +233,7 @@ impl Op {
     /// Whether this operation reports its result in [`Applied::policies`], which has room for one in each
     /// entry.
     #[must_use]
-    pub fn has_outcome(&self) -> bool {
+    pub fn reports_policy_outcome(&self) -> bool {
         matches!(
             self,
             Self::Found { .. }
@@ -280,110 +280,110 @@ pub const PEER_LEVEL_MIN: u32 = 10;
 
 /// From this feature level on, a lease lasts until its region's liveness deadline, regions no longer lend
 /// their reserves to the pool, and a default reserve holds at least one token.
-pub const LIVENESS_LEASES: u32 = 6;
+pub const LEVEL_LIVENESS_LEASES: u32 = 6;
 
 /// From this feature level on, a customer's windows can be restarted, top-ups can be taken back, and
 /// customers keep their starting credit when a policy changes.
-pub(super) const SUBSCRIPTIONS: u32 = 7;
+pub(super) const LEVEL_SUBSCRIPTIONS: u32 = 7;
 
 /// From this feature level on, policies choose how regions serve during a partition (`on_partition`).
-pub const SERVES_THROUGH_FAULTS: u32 = 7;
+pub const LEVEL_ON_PARTITION: u32 = 7;
 
 /// From this feature level on, regions take turns with a token bucket that is too small to divide.
-pub(super) const TAKES_TURNS: u32 = 7;
+pub(super) const LEVEL_BUCKET_TURNS: u32 = 7;
 
 /// From this feature level on, a lease record stores how many tokens its region has left, and adjusts that
 /// when the quota's size changes.
-pub(super) const KEEPS_BALANCES: u32 = 7;
+pub(super) const LEVEL_REGION_BALANCES: u32 = 7;
 
 /// From this feature level on, a quota's window keeps the layout (mode, reserve and weights) that it began
 /// with.
-pub(super) const SCHEDULES_LAYOUTS: u32 = 7;
+pub(super) const LEVEL_LAYOUT_SCHEDULES: u32 = 7;
 
 /// From this feature level on, regions lease the slots of sliding limits.
-pub(super) const LEASES_SLOTS: u32 = 7;
+pub(super) const LEVEL_SLIDING_LEASES: u32 = 7;
 
 /// From this feature level on, the usage of an ended window keeps the plan that its customer had then.
-pub(super) const KEEPS_FORMER_TERMS: u32 = 8;
+pub(super) const LEVEL_FORMER_PLANS: u32 = 8;
 
 /// From this feature level on, a request that returns tokens names the incarnation (stretch of the region's
 /// liveness) in which they were leased.
-pub const NAMES_INCARNATIONS: u32 = 8;
+pub const LEVEL_REQUEST_INCARNATIONS: u32 = 8;
 
 /// From this feature level on, the pool distinguishes tokens granted after an operator's correction of a
 /// bucket from those that the correction's target already includes.
-pub(super) const ORDERS_CORRECTIONS: u32 = 8;
+pub(super) const LEVEL_ORDERED_CORRECTIONS: u32 = 8;
 
 /// From this feature level on, quotas with short windows get back the allotments that a store has lost, and a
 /// correction does not count a lost overdraft as debt. Lost tokens can be given back even if the loss is
 /// reported late, or affects only buckets with larger limits.
-pub const RECOVERS_LOSSES: u32 = 8;
+pub const LEVEL_RECOVERS_LOST_TOKENS: u32 = 8;
 
 /// From this feature level on, the tokens of a short quota that regions may keep while cut off are shared
 /// among the regions. Below it, the first region to ask gets them all.
-pub(super) const SHARES_KEPT_PARTS: u32 = 8;
+pub(super) const LEVEL_SHARED_KEPT_PARTS: u32 = 8;
 
 /// From this feature level on, an operator can refill a token bucket that has lost tokens because its
 /// regions' shares were divided anew.
-pub(super) const REFILLS_MOVED_SHARES: u32 = 8;
+pub(super) const LEVEL_REFILLS_MOVED_SHARES: u32 = 8;
 
 /// From this feature level on, regions report the times for which their usage may be missing, and the usage
 /// that they have recovered from lost data.
-pub(super) const REPORTS_GAPS: u32 = 8;
+pub(super) const LEVEL_USAGE_GAP_REPORTS: u32 = 8;
 
 /// From this feature level on, a token bucket's lease record shows whether requests have waited for tokens,
 /// and whether its region has lost a lease. A lease record of permits shows how many of them are spare.
-pub const EXPLAINS_SHORTAGES: u32 = 8;
+pub const LEVEL_EXPLAINS_SHORTAGES: u32 = 8;
 
 /// From this feature level on, tokens refunded in one region pay another region's debt in the same bucket.
-pub(super) const REFUNDS_PAY_DEBTS: u32 = 8;
+pub(super) const LEVEL_REFUNDS_PAY_DEBTS: u32 = 8;
 
 /// From this feature level on, the pool pays a region's debt even in grants smaller than one request's cost,
 /// and even if the region asks for nothing else.
-pub(super) const PAYS_DEBTS_IN_PARTS: u32 = 8;
+pub(super) const LEVEL_PARTIAL_DEBT_GRANTS: u32 = 8;
 
 /// From this feature level on, customers' buckets get their new reserves once their own policy's change has
 /// settled, without waiting for other policies.
-pub(super) const SETTLES_LAYOUTS_APART: u32 = 8;
+pub(super) const LEVEL_PER_POLICY_SETTLING: u32 = 8;
 
 /// From this feature level on, an idle ledger is not evicted while it has more tokens than a new one would.
-pub(super) const KEEPS_FULLER_LEDGERS: u32 = 8;
+pub(super) const LEVEL_KEEPS_FULLER_LEDGERS: u32 = 8;
 
 /// From this feature level on, `max_overshoot` has a default.
-pub const OVERSHOOTS_BY_DEFAULT: u32 = 8;
+pub const LEVEL_DEFAULT_OVERSHOOT: u32 = 8;
 
 /// The feature level from which a cluster with one serving region counts as exactly as a plain counter, and
 /// permits can be `approximate`.
-pub const COUNTS_EXACTLY: u32 = 9;
+pub const LEVEL_EXACT_SINGLE_REGION: u32 = 9;
 
 /// From this feature level on, when an operator corrects a sliding limit, the pool counts the slots as
 /// occupied before the region has applied the correction.
-pub(super) const COUNTS_CORRECTED_SLOTS: u32 = 9;
+pub(super) const LEVEL_COUNTS_CORRECTED_SLOTS: u32 = 9;
 
 /// From this feature level on, a region that asks again for its turn at a small token bucket keeps its place
 /// in the queue, and does not get a second one.
-pub(super) const BOOKS_ONCE: u32 = 9;
+pub(super) const LEVEL_ONE_TURN_PER_REGION: u32 = 9;
 
 /// From this feature level on, the caps on usage rows and ledgers can be raised, and registered customers
 /// have room beyond them.
-pub const KEEPS_ROOM: u32 = 9;
+pub const LEVEL_ROOM_FOR_CUSTOMERS: u32 = 9;
 
 /// From this feature level on, the pool makes each bucket's remaining tokens agree with its usage, and a
 /// quota repays what prepaid credit has paid in its place.
-pub const KEEPS_BOOKS: u32 = 10;
+pub const LEVEL_USAGE_RECONCILIATION: u32 = 10;
 
 /// From this feature level on, policies have `yield`, `fair_by`, `pause_max`, `unit` and `explain`.
-pub(super) const SHARES_LIMITS: u32 = 10;
+pub(super) const LEVEL_FAIR_SHARING: u32 = 10;
 
 /// From this feature level on, `on_partition: keep` is the default with several regions too, and a policy can
 /// say `limit_override: regional`. When a policy gets `usage`, its first usage rows are marked as possibly
 /// incomplete.
-pub const SAFE_DEFAULTS: u32 = 11;
+pub const LEVEL_SAFE_DEFAULTS: u32 = 11;
 /// From this feature level on, the pool tracks open estimates (provisional charges), and keeps monthly
 /// statements of prepaid credit.
-pub const HOLDS_ESTIMATES: u32 = 11;
+pub const LEVEL_OPEN_ESTIMATES: u32 = 11;
 /// From this feature level on, a change of a customer can be scheduled for a later time.
-pub(super) const SCHEDULES_CHANGES: u32 = 11;
+pub(super) const LEVEL_SCHEDULED_CHANGES: u32 = 11;
 
 /// States what a region still holds of a bucket's pool, what it returns, and what it needs.
 ///
@@ -461,7 +461,7 @@ pub struct RateRequest {
 /// The fields of a token bucket's lease request that [`RateRequest`] lacks: which lease it returns tokens
 /// from, how much may outlast a partition, and the region's turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RateTerms {
+pub struct TokenLeaseOptions {
     /// The incarnation of the lease that the request returns tokens from. The region reads it from its copy
     /// of the pool before it takes the tokens out of its store. The pool accepts the tokens only if the
     /// region's lease record still has this incarnation.
@@ -533,7 +533,7 @@ pub struct WindowLeaseRequest {
     /// The start of the window, in microseconds since the Unix epoch.
     pub start: Micros,
     /// Here [`LeaseRequest::want`] is the desired level and [`LeaseRequest::level`] the present one, both
-    /// including the reserve. From [`LIVENESS_LEASES`] on, a negative level reports a debt.
+    /// including the reserve. From [`LEVEL_LIVENESS_LEASES`] on, a negative level reports a debt.
     pub request: LeaseRequest,
 }
 
@@ -548,13 +548,13 @@ pub struct OpenWindow {
     pub name: BucketId,
     /// The start of the window, in microseconds since the Unix epoch.
     pub start: Micros,
-    pub ask: Option<StandingAsk>,
+    pub ask: Option<StandingAllotmentRequest>,
 }
 
 /// A region has run low in a window, and asks for a larger standing allotment (the tokens that it gets in
 /// every window without asking). Advisory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StandingAsk {
+pub struct StandingAllotmentRequest {
     pub region: RegionId,
     /// Requests lack tokens, so other regions should make room.
     pub is_awaited: bool,
@@ -827,6 +827,6 @@ pub enum PolicyOutcome {
     /// The customers' new [revision](quorate_quota::customers::Customers::revision), or why nothing changed.
     Customers(Result<u64, CustomerRefusal>),
     /// A top-up or restart was repeated and changed nothing, so the customers keep this revision. Below
-    /// [`SAFE_DEFAULTS`] this is reported as [`Self::Customers`].
+    /// [`LEVEL_SAFE_DEFAULTS`] this is reported as [`Self::Customers`].
     Repeated(u64),
 }

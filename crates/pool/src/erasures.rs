@@ -18,7 +18,7 @@ pub const ERASURES_MAX: usize = 100_000;
 pub const ERASED_BUCKETS_MAX: usize = 16_384;
 /// How long an erasure stays on the list, so that regions that are down still learn of it. That is longer
 /// than regions keep their records of denied requests.
-const LISTED_FOR: Micros = Micros::seconds(40 * 86_400);
+const ERASURE_LISTED_FOR: Micros = Micros::seconds(40 * 86_400);
 
 /// The erasure of one customer's data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ impl Erasures {
 
     /// The number of the first erasure that the region has yet to confirm.
     #[must_use]
-    pub fn first_due_in(&self, region: RegionId) -> Option<u64> {
+    pub fn first_unconfirmed_erasure(&self, region: RegionId) -> Option<u64> {
         self.awaited.get(&region).copied()
     }
 
@@ -89,7 +89,7 @@ impl Erasures {
 
     /// The buckets whose usage the region has yet to erase. A store that cannot be searched by name needs
     /// this list.
-    pub fn buckets_due_in(&self, region: RegionId) -> impl Iterator<Item = BucketId> {
+    pub fn buckets_to_erase_in(&self, region: RegionId) -> impl Iterator<Item = BucketId> {
         let first = self.awaited.get(&region).copied().unwrap_or(u64::MAX);
         self.buckets.range(first..).flat_map(|(_, buckets)| buckets.iter().copied())
     }
@@ -137,7 +137,7 @@ impl Erasures {
         if let Some(number) = oldest.filter(|number| self.is_confirmed(*number)) {
             self.buckets.remove_cow(&number);
         }
-        if let Some((number, _)) = self.oldest_confirmed().filter(|(_, at)| *at + LISTED_FOR <= now) {
+        if let Some((number, _)) = self.oldest_confirmed().filter(|(_, at)| *at + ERASURE_LISTED_FOR <= now) {
             self.all.remove_cow(&number);
         }
     }
@@ -190,13 +190,13 @@ impl ErasedNames {
     /// Whether an erased customer owns the bucket, or is named by the bucket's attribute `values`. Under a
     /// policy without a `customer_key`, only the values have the name.
     #[must_use]
-    pub fn in_values(&self, bucket: BucketId, values: &Values) -> bool {
+    pub fn matches_bucket_values(&self, bucket: BucketId, values: &Values) -> bool {
         let named = values.entries().filter(|(key, _)| self.keys.contains(*key));
-        self.in_hashes(bucket, named.map(|(key, value)| (key, CustomerId::of(value))))
+        self.matches_hashed_values(bucket, named.map(|(key, value)| (key, CustomerId::of(value))))
     }
 
     /// Whether an erased customer owns the bucket, or is named by one of `all` pairs of key and hashed value.
-    pub fn in_hashes<'a>(
+    pub fn matches_hashed_values<'a>(
         &self,
         bucket: BucketId,
         mut all: impl Iterator<Item = (&'a str, CustomerId)>,
@@ -207,27 +207,27 @@ impl ErasedNames {
 
     /// Whether an `estimate` (a provisional charge) concerns a bucket of an erased customer. Its request id
     /// may contain the customer's name too.
-    pub(crate) fn in_estimate(&self, estimate: &OpenEstimate) -> bool {
+    pub(crate) fn matches_estimate(&self, estimate: &OpenEstimate) -> bool {
         let mut payers = estimate.costs.iter().flat_map(EstimatedCost::payers);
-        payers.any(|payer| self.in_values(payer.name, &payer.values))
+        payers.any(|payer| self.matches_bucket_values(payer.name, &payer.values))
     }
 
     /// Whether a store's usage counter, which this encoded `label` describes, belongs to an erased customer.
     #[must_use]
-    pub fn in_label(&self, bucket: BucketId, label: &[u8]) -> bool {
+    pub fn matches_usage_label(&self, bucket: BucketId, label: &[u8]) -> bool {
         if let Some(EstimateLabel::Opened(estimate)) = EstimateLabel::decode(label) {
-            return self.in_estimate(&estimate);
+            return self.matches_estimate(&estimate);
         }
         let of_advance = || AdvanceLabel::decode(label).map(|of| (of.credit.bucket, of.values));
         let decoded = UsageLabel::decode(label).map(|of| (of.bucket, of.values)).or_else(of_advance);
         let (bucket, values) = decoded.unwrap_or((bucket, Values::default()));
-        self.in_values(bucket, &values)
+        self.matches_bucket_values(bucket, &values)
     }
 
     /// Whether an erased customer owns the bucket, or is named in `values` such as `customer=acme,
     /// model=large`.
     #[must_use]
-    pub fn in_text(&self, bucket: BucketId, values: &str) -> bool {
+    pub fn matches_values_text(&self, bucket: BucketId, values: &str) -> bool {
         let has_value = |rest: &str| {
             // A name may have a comma too.
             let ends = rest.match_indices(", ").map(|(end, _)| end).chain([rest.len()]);

@@ -1,7 +1,7 @@
 //! An index of all prepaid balances with [expiring credit](crate::dated), by the next step of their expiry. A
 //! *part* of a balance is all its top-ups with the same expiry date.
 
-use super::dated::{DatedCredit, DatedPart, ExpiryStage};
+use super::dated::{ExpiringCredit, ExpiringCreditPart, ExpiryStage};
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// The balances with expiring credit. Empty below feature level 10. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Expiries {
-    balances: SharedMap<(CustomerId, BucketId), DatedCredit>,
+    balances: SharedMap<(CustomerId, BucketId), ExpiringCredit>,
     /// The parts whose expiry is not final yet, ordered by stage, expiry date and bucket.
     open: SharedMap<(ExpiryStage, Micros, BucketId), ()>,
     /// The cluster time before which each region has reported all that it spent.
@@ -31,11 +31,11 @@ impl Expiries {
         self.open.len() == 0
     }
 
-    pub(super) fn get(&self, bucket: BucketId) -> Option<&DatedCredit> {
+    pub(super) fn get(&self, bucket: BucketId) -> Option<&ExpiringCredit> {
         self.balances.get(&key(bucket))
     }
 
-    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &DatedCredit)> {
+    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &ExpiringCredit)> {
         let all = (customer, FIRST)..=(customer, BucketId([u8::MAX; 16]));
         self.balances.range(all).map(|((_, bucket), credit)| (*bucket, credit))
     }
@@ -47,10 +47,10 @@ impl Expiries {
         all.map(|((_, bucket), _)| *bucket).collect()
     }
 
-    pub(super) fn put(&mut self, bucket: BucketId, credit: DatedCredit) {
-        let keys = |credit: &DatedCredit| {
+    pub(super) fn put(&mut self, bucket: BucketId, credit: ExpiringCredit) {
+        let keys = |credit: &ExpiringCredit| {
             let open = credit.parts.iter().filter(|part| part.stage != ExpiryStage::Final);
-            Vec::from_iter(open.map(|&DatedPart { stage, expires, .. }| (stage, expires, bucket)))
+            Vec::from_iter(open.map(|&ExpiringCreditPart { stage, expires, .. }| (stage, expires, bucket)))
         };
         let (before, after) = (self.get(bucket).map(keys).unwrap_or_default(), keys(&credit));
         if before != after {
@@ -65,7 +65,7 @@ impl Expiries {
 
     pub(super) fn erase(&mut self, customer: CustomerId) {
         for bucket in Vec::from_iter(self.of_customer(customer).map(|(bucket, _)| bucket)) {
-            self.put(bucket, DatedCredit::default());
+            self.put(bucket, ExpiringCredit::default());
         }
     }
 

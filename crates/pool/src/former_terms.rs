@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 const CHANGES_MAX: u64 = 16_384;
 /// A change of a customer up to this long before its restart may belong to the new subscription that the
 /// restart begins.
-const SUBSCRIBES_WITHIN: Micros = Micros::seconds(600);
+const CHANGE_BEFORE_RESTART_MAX: Micros = Micros::seconds(600);
 
 /// Customers' former plans and limits. Empty below feature level 8. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ impl FormerTerms {
     }
 
     /// Whether the usage row shows its customer's present plan, because no former plan is stored for it.
-    pub(super) fn follows_customer(&self, row: &UsageRow<'_>) -> bool {
+    pub(super) fn shows_current_plan(&self, row: &UsageRow<'_>) -> bool {
         self.covers(row) && self.plans.get(&row.bucket).is_none()
     }
 
@@ -141,7 +141,7 @@ impl FormerTerms {
         let changes: Vec<_> = self.of(customer).map(|(key, former)| (*key, former.clone())).collect();
         let mut is_of_next = true;
         for (key, former) in changes.into_iter().rev() {
-            is_of_next &= at <= former.until + SUBSCRIBES_WITHIN
+            is_of_next &= at <= former.until + CHANGE_BEFORE_RESTART_MAX
                 && (0..former.used).contains(&used.saturating_sub(former.used));
             let until = if is_of_next { at } else { former.until.min(at - Micros(1)) };
             self.changes.insert_cow(key, FormerCustomer { until, used: 0, ..former });

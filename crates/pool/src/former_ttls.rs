@@ -46,12 +46,12 @@ impl FormerTtls {
 
     /// The last Raft time at which a permit may have been issued that no store has a record of. `None` once
     /// all such permits have expired.
-    pub(super) fn last_unknown(&self) -> Option<Micros> {
+    pub(super) fn last_unrecorded_permit_at(&self) -> Option<Micros> {
         self.0.get(&UNKNOWN).map(|unknown| unknown.until - unknown.lifetime)
     }
 
-    /// Sets the time that [`Self::last_unknown`] returns.
-    pub(super) fn set_last_unknown(&mut self, last: Micros) {
+    /// Sets the time that [`Self::last_unrecorded_permit_at`] returns.
+    pub(super) fn set_last_unrecorded_permit(&mut self, last: Micros) {
         let until = last + stored_ttl(TTL_MAX);
         self.0.insert(UNKNOWN, FormerTtl { lifetime: until - last, until });
     }

@@ -255,7 +255,7 @@ impl UsageGaps {
     }
 
     /// Ends the region's open gaps: all, or that of one `cause`.
-    pub(super) fn end_open(&mut self, region: &str, cause: Option<GapCause>) {
+    pub(super) fn end_open_gaps(&mut self, region: &str, cause: Option<GapCause>) {
         let is_selected = |gap: &Gap| *gap.region == *region && cause.is_none_or(|cause| cause == gap.cause);
         self.end_at(|gap| gap.is_open() && is_selected(gap), GapEnd::Soon);
     }
@@ -288,7 +288,7 @@ impl UsageGaps {
     }
 
     /// The policies that have stopped counting usage in this `place` at or after the cluster time `since`.
-    pub(super) fn formerly_in(&self, place: UsageLocation, since: Micros) -> impl Iterator<Item = &Arc<str>> {
+    pub(super) fn policies_formerly_counted_in(&self, place: UsageLocation, since: Micros) -> impl Iterator<Item = &Arc<str>> {
         let former = self.former.iter().filter(move |((_, of), until)| *of == place && since <= **until);
         former.map(|((name, _), _)| name)
     }
@@ -300,7 +300,7 @@ impl UsageGaps {
 
     /// Records that a policy stops counting usage in the store or in backlogs at cluster time `now`. No new
     /// gap begins before `final_until`, so older records may be dropped.
-    pub(super) fn note_former(&mut self, key: (Arc<str>, UsageLocation), now: Micros, final_until: Micros) {
+    pub(super) fn note_usage_counting_stopped(&mut self, key: (Arc<str>, UsageLocation), now: Micros, final_until: Micros) {
         let former = Arc::make_mut(&mut self.former);
         if former.len() >= FORMER_MAX {
             let oldest = former.values().copied().min().unwrap_or_default();
@@ -310,7 +310,7 @@ impl UsageGaps {
     }
 
     /// Notes that a customer without any usage was registered at cluster time `now`.
-    pub(super) fn note_newcomer(&mut self, customer: CustomerId, now: Micros) {
+    pub(super) fn note_new_customer(&mut self, customer: CustomerId, now: Micros) {
         if self.all().filter_map(Gap::end).any(|end| now < end + LONGEST_WINDOW) {
             self.newcomers.insert_cow(customer, now);
         }

@@ -3,7 +3,7 @@
 //! A *give-back* returns tokens that a quota has *withheld*: assumed spent after a data loss or a policy
 //! change. A *reserve* is the part of a bucket's limit that a region may spend without asking the pool.
 
-use super::entry::{REFILLS_MOVED_SHARES, RegionId};
+use super::entry::{LEVEL_REFILLS_MOVED_SHARES, RegionId};
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
 use super::windows::last_end;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a give-back to a token bucket is remembered. A region that has missed it for longer waits for the
 /// bucket's normal refill.
-const KEPT_FOR_BUCKETS: Micros = Micros::seconds(86_400);
+const TOKEN_BUCKET_GIVE_BACK_TTL: Micros = Micros::seconds(86_400);
 
 /// The last give-back of each policy, by id, for as long as a window that it concerns is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,9 +110,9 @@ impl GivenBack {
         };
         let is_recent = |id: u32, at: Micros| {
             let is_bucket = policies.policy(id).is_some_and(|p| p.is_token_bucket());
-            is_bucket && cluster_time < at + KEPT_FOR_BUCKETS
+            is_bucket && cluster_time < at + TOKEN_BUCKET_GIVE_BACK_TTL
         };
-        let keeps_buckets = feature_level >= REFILLS_MOVED_SHARES;
+        let keeps_buckets = feature_level >= LEVEL_REFILLS_MOVED_SHARES;
         self.give_backs
             .retain(|id, give_back| runs(*id, give_back.at) || keeps_buckets && is_recent(*id, give_back.at));
         self.counted_since.retain(|id, since| runs(*id, *since));

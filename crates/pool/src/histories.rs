@@ -16,7 +16,7 @@ const ENTRIES_MAX: usize = 4_000_000;
 
 /// One event in the log of changes to a customer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HistoryChange {
+pub enum CustomerHistoryEvent {
     Made(CustomerEventKind),
     /// A top-up or restart was sent again with the same id, and changed nothing.
     Repeated(Box<CustomerEventKind>),
@@ -37,7 +37,7 @@ pub struct Corrected {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Histories {
     /// The events by customer and event number, each with the key of its note in `notes`.
-    entries: SharedMap<(CustomerId, u64), (HistoryChange, u64)>,
+    entries: SharedMap<(CustomerId, u64), (CustomerHistoryEvent, u64)>,
     /// The customer of each event number.
     customers: SharedMap<u64, CustomerId>,
     /// Who made the changes and why. Each note has the number of events that share it, as those of one import
@@ -55,7 +55,7 @@ impl Histories {
     }
 
     /// The changes to the customer, oldest first, each with who made it and why.
-    pub(super) fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&HistoryChange, &ChangeNote)> {
+    pub(super) fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&CustomerHistoryEvent, &ChangeNote)> {
         let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
         entries.filter_map(|(_, (change, note))| Some((change, &*self.notes.get(note)?.0)))
     }
@@ -63,7 +63,7 @@ impl Histories {
     /// Adds `changes` that were made together to their customers' histories, with one shared `note`.
     pub(super) fn add(
         &mut self,
-        changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
+        changes: impl IntoIterator<Item = (CustomerId, CustomerHistoryEvent)>,
         note: &ChangeNote,
     ) {
         let (note_key, note) = (self.last_number.saturating_add(1), Arc::new(audit_trail::bounded(note)));
@@ -86,9 +86,9 @@ impl Histories {
     /// The number of the customer's event that must be dropped for `next`, if any. A repeated request
     /// replaces its previous repeat, so that retries push nothing else out. Otherwise a full history drops
     /// its oldest event.
-    fn entry_to_replace(&self, customer: CustomerId, next: &HistoryChange) -> Option<u64> {
+    fn entry_to_replace(&self, customer: CustomerId, next: &CustomerHistoryEvent) -> Option<u64> {
         let all = Vec::from_iter(self.numbered(customer));
-        let is_repeat = matches!(next, HistoryChange::Repeated(_));
+        let is_repeat = matches!(next, CustomerHistoryEvent::Repeated(_));
         let same = all.iter().find(|(_, change)| is_repeat && *change == next);
         let oldest = all.first().filter(|_| all.len() >= HISTORY_MAX);
         same.or(oldest).map(|(number, _)| *number)
@@ -101,7 +101,7 @@ impl Histories {
         }
     }
 
-    fn numbered(&self, customer: CustomerId) -> impl Iterator<Item = (u64, &HistoryChange)> {
+    fn numbered(&self, customer: CustomerId) -> impl Iterator<Item = (u64, &CustomerHistoryEvent)> {
         let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
         entries.map(|((_, number), (change, _))| (*number, change))
     }

@@ -11,7 +11,7 @@
 use super::members::Members;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
-use super::windows::{WINDOW_MAX_PERCENT, last_start};
+use super::windows::{WINDOW_MAX_PERCENT, latest_usable_window_start};
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::{Layouts, Policy};
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ impl PolicyLayouts {
     pub(super) fn settle_windows(&mut self, policies: &Policies, furthest: Option<Micros>) {
         self.0.retain(|id, _| policies.slot(*id).is_some());
         if let Some(furthest) = furthest.filter(|_| policies.is_settled()) {
-            self.0.values_mut().for_each(|layouts| layouts.settle_windows(last_start(furthest) + Micros(1)));
+            self.0.values_mut().for_each(|layouts| layouts.settle_windows(latest_usable_window_start(furthest) + Micros(1)));
         }
     }
 

@@ -11,7 +11,7 @@
 //! left.
 
 use super::capacity::PoolCapacity;
-use super::entry::{EXPLAINS_SHORTAGES, KEEPS_BOOKS, LeaseRequest, RegionId};
+use super::entry::{LEVEL_EXPLAINS_SHORTAGES, LEVEL_USAGE_RECONCILIATION, LeaseRequest, RegionId};
 use super::record::{LeaseRecord, LeaseTenure, OrphanedLease, RegionNeed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -87,9 +87,9 @@ impl Ledger {
                 }
                 None => {
                     record.note_liveness(capacity);
-                    if capacity.feature_level >= KEEPS_BOOKS
+                    if capacity.feature_level >= LEVEL_USAGE_RECONCILIATION
                         && !capacity.windowed
-                        && !capacity.has_no_tokens()
+                        && !capacity.leases_only_slots()
                     {
                         record.shorten_lost_leases(capacity);
                     }
@@ -109,7 +109,7 @@ impl Ledger {
                     record.end();
                 }
                 if let Some(orphan) = record.extra.orphan().filter(|orphan| orphan.until <= end) {
-                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= EXPLAINS_SHORTAGES;
+                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES;
                     record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::marker(end))));
                 }
             }
@@ -148,7 +148,7 @@ impl Ledger {
     /// equal.
     pub(super) fn clip(&mut self, capacity: &PoolCapacity<'_>) {
         let (_, burst) = self.free(capacity);
-        if capacity.has_no_tokens() {
+        if capacity.leases_only_slots() {
             self.level = Level::new(burst.or_zero());
         }
         self.level.clip(burst.or_zero());
@@ -190,7 +190,7 @@ impl Ledger {
             record.orphan_all_except(RateAndBurst::NONE, record.expires);
             record.end();
         }
-        if capacity.feature_level >= EXPLAINS_SHORTAGES
+        if capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES
             && record.time_since_forfeit(now).is_some()
             && record.extra.orphan().is_none()
         {
@@ -264,7 +264,7 @@ impl Ledger {
         let (rate, burst) = self.free(capacity);
         self.level.accrue(rate.or_zero(), to - self.at, capacity.room_for(self.level.tokens, burst));
         self.at = to;
-        if capacity.has_no_tokens() {
+        if capacity.leases_only_slots() {
             self.clip(capacity);
         }
     }

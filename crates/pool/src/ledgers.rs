@@ -6,13 +6,13 @@ mod evict;
 
 use super::capacity::PoolCapacity;
 use super::cluster::Cluster;
-use super::entry::KEEPS_ROOM;
+use super::entry::LEVEL_ROOM_FOR_CUSTOMERS;
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::limits::Limits;
 use super::lost_allotments::{LossScan, LostAllotments};
 use super::policies::Policies;
-use super::policies::slot::KEEPS_UNSPENT;
+use super::policies::slot::LEVEL_KEEPS_POOL_TOKENS;
 use super::resets::Resets;
 use super::standing::StandingAllotments;
 use super::windows::LedgerWindow;
@@ -22,16 +22,16 @@ use quorate_quota::calendar::Window;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets with a ledger, below the feature level [`KEEPS_ROOM`]. For further buckets the pool
+/// The most buckets with a ledger, below the feature level [`LEVEL_ROOM_FOR_CUSTOMERS`]. For further buckets the pool
 /// refuses lease requests, and regions use only their reserves.
 pub const BUCKETS_MAX: usize = 4_000_000;
-/// The two caps on the number of ledgers from feature level `KEEPS_ROOM` on. Beyond the first, regions
+/// The two caps on the number of ledgers from feature level `LEVEL_ROOM_FOR_CUSTOMERS` on. Beyond the first, regions
 /// request no ledger for a free user. Beyond the second, the pool refuses every new ledger.
 const LEDGERS_MAX: (usize, usize) = (20_000_000, 24_000_000);
 
 /// The cap on ledgers for free users, and the cap including those of customers.
 pub(super) fn ledger_caps(cluster: &Cluster) -> (usize, usize) {
-    if cluster.feature_level() >= KEEPS_ROOM { LEDGERS_MAX } else { (BUCKETS_MAX, BUCKETS_MAX) }
+    if cluster.feature_level() >= LEVEL_ROOM_FOR_CUSTOMERS { LEDGERS_MAX } else { (BUCKETS_MAX, BUCKETS_MAX) }
 }
 
 /// All buckets' ledgers. A bucket without a ledger counts as unused. A ledger catches up with time and
@@ -111,7 +111,7 @@ impl Ledgers {
     ) -> Option<(PoolCapacity<'a>, &mut Ledger)> {
         let capacity = limits.capacity(cluster, policy, bucket, window.map(|window| window.start))?;
         if !self.buckets.contains_key(&bucket) {
-            let is_early = cluster.feature_level() >= KEEPS_UNSPENT && capacity.slot.grants_after_settling();
+            let is_early = cluster.feature_level() >= LEVEL_KEEPS_POOL_TOKENS && capacity.slot.grants_after_settling();
             if is_early && window.is_none() || self.buckets.len() >= ledger_caps(cluster).1 {
                 return None;
             }

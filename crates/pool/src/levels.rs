@@ -3,8 +3,8 @@
 
 use super::compression::expand;
 use super::entry::{
-    COUNTS_EXACTLY, KEEPS_BOOKS, LEASES_SLOTS, OVERSHOOTS_BY_DEFAULT, Op, SAFE_DEFAULTS,
-    SERVES_THROUGH_FAULTS, SHARES_LIMITS,
+    LEVEL_EXACT_SINGLE_REGION, LEVEL_USAGE_RECONCILIATION, LEVEL_SLIDING_LEASES, LEVEL_DEFAULT_OVERSHOOT, Op, LEVEL_SAFE_DEFAULTS,
+    LEVEL_ON_PARTITION, LEVEL_FAIR_SHARING,
 };
 use super::legacy::declared::released_level_of;
 use quorate_quota::policy::{LimitOverride, Mode, OnStoreFailure, Policy};
@@ -25,39 +25,39 @@ impl Op {
             }
             _ => None,
         };
-        change.map_or(1, |set| level_of_all(&set.policies)).max(self.feature_level())
+        change.map_or(1, |set| feature_level_of_policies(&set.policies)).max(self.feature_level())
     }
 }
 
 /// The feature level that a member needs to enforce these policies together.
-pub(super) fn level_of_all(policies: &[Policy]) -> u32 {
+pub(super) fn feature_level_of_policies(policies: &[Policy]) -> u32 {
     let mut credits = BTreeSet::new();
     let shares_credit = policies.iter().filter_map(|quota| quota.then.as_ref()).any(|of| !credits.insert(of));
-    policies.iter().map(feature_level_of).fold(if shares_credit { KEEPS_BOOKS } else { 1 }, u32::max)
+    policies.iter().map(feature_level_of).fold(if shares_credit { LEVEL_USAGE_RECONCILIATION } else { 1 }, u32::max)
 }
 
 /// The feature level that a member needs to enforce this policy.
 fn feature_level_of(policy: &Policy) -> u32 {
     let has_groups = policy.matches.iter().any(|key| key.value.group().is_some());
     if policy.limit_override == Some(LimitOverride::Regional) || policy.scope.is_some() || has_groups {
-        return SAFE_DEFAULTS;
+        return LEVEL_SAFE_DEFAULTS;
     }
     if policy.sharing.is_some() || policy.wording.is_some() {
-        return SHARES_LIMITS;
+        return LEVEL_FAIR_SHARING;
     }
     let serves_permits =
         policy.counts_permits_later() || policy.leases_permits() && policy.mode != Mode::Strict;
     if serves_permits || policy.then.is_some() || policy.meter.is_some() {
-        return COUNTS_EXACTLY;
+        return LEVEL_EXACT_SINGLE_REGION;
     }
     if policy.mode == Mode::APPROXIMATE {
-        return OVERSHOOTS_BY_DEFAULT;
+        return LEVEL_DEFAULT_OVERSHOOT;
     }
     if policy.slides_over().is_some() {
-        return LEASES_SLOTS;
+        return LEVEL_SLIDING_LEASES;
     }
     let serves_through_faults = policy.on_partition.is_some()
         || policy.is_prepaid() && matches!(policy.mode, Mode::Approximate { .. })
         || policy.on_store_failure == OnStoreFailure::AllowAndCount;
-    if serves_through_faults { SERVES_THROUGH_FAULTS } else { released_level_of(policy) }
+    if serves_through_faults { LEVEL_ON_PARTITION } else { released_level_of(policy) }
 }

@@ -83,7 +83,7 @@ mod windows;
 mod wire;
 
 pub use apply::APPLIED_OPS_MAX;
-pub use audit_trail::{AuditTrail, CHANGES_KEPT, RecordedChange};
+pub use audit_trail::{AuditTrail, POLICY_CHANGES_KEPT, RecordedChange};
 pub use capacity::KnownCapacity;
 pub use clock::RaftClock;
 pub use cluster::Cluster;
@@ -92,20 +92,20 @@ pub use compression::compress;
 pub use corrections::Correction;
 pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS_KEPT, Movements};
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
-pub use dated::{DATES_MAX, DatedCredit, DatedPart, ExpiryStage};
+pub use dated::{EXPIRY_DATES_MAX, ExpiringCredit, ExpiringCreditPart, ExpiryStage};
 pub use demand_mix::{
-    ClassSample, DemandMix, DemandMixPart, MIX_PARTS_MAX, RegionDemand, ShareSample, Tenants, goes_by_rate,
+    ClassSample, DemandMix, DemandMixPart, MIX_PARTS_MAX, RegionDemand, ShareSample, Tenants, keeps_to_fair_rate_share,
 };
 pub use entry::{
-    Ack, AckKept, AddRegion, AdvanceReport, Applied, COUNTS_EXACTLY, ChangeNote, ClockReport, Counted,
-    CustomerChange, CustomerRefusal, DescribeDataset, EXPLAINS_SHORTAGES, Entry, EstimateReport,
-    FEATURE_LEVEL, FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, HOLDS_ESTIMATES,
-    Join, KEEPS_BOOKS, KEEPS_ROOM, LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
-    NAMES_INCARNATIONS, NameDataset, OVERSHOOTS_BY_DEFAULT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
-    PolicyOutcome, RECOVERS_LOSSES, RateRequest, RateTerms, Reconcile, Reconciled, Recounted, RegionId,
-    RemoveRegion, RenewLiveness, ReplicaFate, ReportedFrom, ResetBucket, ResetNote, ResetRefusal, Resize,
-    Restart, SAFE_DEFAULTS, SERVES_THROUGH_FAULTS, SetBack, SetBucket, SetCustomers, SetPolicies,
-    SlotRequest, Stamp, StandingAsk, TakeOver, TakeReset, TopUp, TopUpKind, TurnBooking, UsageCount,
+    Ack, AckKept, AddRegion, AdvanceReport, Applied, LEVEL_EXACT_SINGLE_REGION, ChangeNote, ClockReport, Counted,
+    CustomerChange, CustomerRefusal, DescribeDataset, LEVEL_EXPLAINS_SHORTAGES, Entry, EstimateReport,
+    FEATURE_LEVEL, FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, LEVEL_OPEN_ESTIMATES,
+    Join, LEVEL_USAGE_RECONCILIATION, LEVEL_ROOM_FOR_CUSTOMERS, LEVEL_LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
+    LEVEL_REQUEST_INCARNATIONS, NameDataset, LEVEL_DEFAULT_OVERSHOOT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
+    PolicyOutcome, LEVEL_RECOVERS_LOST_TOKENS, RateRequest, TokenLeaseOptions, Reconcile, BucketToReconcile, Recounted, RegionId,
+    RemoveRegion, RenewLiveness, ReplicaUsageOutcome, UsageReportOrigin, ResetBucket, ResetNote, ResetRefusal, Resize,
+    Restart, LEVEL_SAFE_DEFAULTS, LEVEL_ON_PARTITION, SetBack, SetBucket, SetCustomers, SetPolicies,
+    SlotRequest, Stamp, StandingAllotmentRequest, TakeOver, TakeReset, TopUp, TopUpKind, TurnBooking, UsageCount,
     UsageReport, WindowLeaseRequest,
 };
 pub use entry::{ConfirmErasures, Erase};
@@ -113,7 +113,7 @@ pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasu
 pub use estimates::{BookedChange, ESTIMATES_MAX, EstimateBooking};
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
-pub use histories::{Corrected, HISTORY_MAX, HistoryChange};
+pub use histories::{Corrected, HISTORY_MAX, CustomerHistoryEvent};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
 pub use limits::Limits;
@@ -140,8 +140,8 @@ pub use record::{
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
-pub use scheduled::{ALL_SCHEDULED_MAX, AllScheduled, NotedChanges};
-pub use set_backs::{SetBacks, WrongTime};
+pub use scheduled::{ALL_SCHEDULED_MAX, ScheduledCustomerChanges, ScheduledChangesWithNotes};
+pub use set_backs::{SetBacks, WrongClockPeriod};
 pub use sole::TargetStock;
 pub use usage::{LegacyGap, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};
 pub use walks::{WALK_SCAN_MAX, WALK_STEP};
@@ -184,7 +184,7 @@ pub struct Pool {
     erasures: Erasures,
     histories: Histories,
     split_corrections: SplitCorrections,
-    scheduled: AllScheduled,
+    scheduled: ScheduledCustomerChanges,
 }
 
 impl Pool {

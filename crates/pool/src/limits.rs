@@ -8,12 +8,12 @@
 //! acknowledged it and older leases have expired.
 
 use super::books::{Books, PendingGiveBack};
-use super::calendars::LateRegions;
+use super::calendars::RegionsLateForZoneChange;
 use super::capacity::{DivisionRule, KnownCapacity, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
 use super::customers::CustomerTable;
-use super::entry::{RegionId, SCHEDULES_LAYOUTS};
+use super::entry::{RegionId, LEVEL_LAYOUT_SCHEDULES};
 use super::former_ttls::FormerTtls;
 use super::given_back::{GiveBackAmount, GivenBack};
 use super::layouts::PolicyLayouts;
@@ -48,7 +48,7 @@ pub struct Limits {
     pub(super) schedules: Schedules,
     pub(super) layouts: PolicyLayouts,
     /// The regions that have missed a change of a quota's time zone.
-    pub(super) late_regions: LateRegions,
+    pub(super) late_regions: RegionsLateForZoneChange,
     pub(super) former_ttls: FormerTtls,
     /// The removed quotas whose windows have yet to end.
     pub(super) retired: Retired,
@@ -67,7 +67,7 @@ pub struct Limits {
 
 /// A saved copy of everything that [`Limits::give_back`] changes.
 pub(super) struct BeforeGiveBack {
-    shares: (Caps, PolicyLayouts, Schedules, LateRegions),
+    shares: (Caps, PolicyLayouts, Schedules, RegionsLateForZoneChange),
     give_backs: Vec<(u32, Option<GiveBackAmount>, Option<PendingGiveBack>)>,
 }
 
@@ -307,7 +307,7 @@ impl Limits {
     /// Starts a schedule (a layout for each window) for each quota that has none, if all its running windows
     /// have had its present layout.
     pub(super) fn start_schedules(&mut self, cluster: &Cluster) {
-        if cluster.feature_level() < SCHEDULES_LAYOUTS || planted(Bug::WindowCapped) {
+        if cluster.feature_level() < LEVEL_LAYOUT_SCHEDULES || planted(Bug::WindowCapped) {
             return;
         }
         self.schedules.start(&self.policies, &cluster.members, |slot| {
@@ -323,7 +323,7 @@ impl Limits {
     }
 
     /// Updates caps and layouts after the usable reserves have changed. For `furthest`, see
-    /// [`Cluster::furthest_time`].
+    /// [`Cluster::latest_region_time`].
     pub(super) fn follow_reserves(&mut self, furthest: Option<Micros>) {
         self.caps.tighten(&self.policies, furthest);
         self.layouts.settle_windows(&self.policies, furthest);
@@ -337,7 +337,7 @@ impl Limits {
         self.customers.sweep(now);
         self.books.drop_ended(now);
         self.given_back.drop_ended(&self.policies, now, cluster.feature_level());
-        self.schedules.drop_ended(&self.policies, now, cluster.furthest_time());
+        self.schedules.drop_ended(&self.policies, now, cluster.latest_region_time());
         self.start_schedules(cluster);
         self.schedules.decide(&self.policies, &self.late_regions, cluster);
     }

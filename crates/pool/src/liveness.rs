@@ -51,7 +51,7 @@ impl IncarnationRun {
 
 /// Whether the leases of one incarnation are still valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IncarnationFate {
+pub(super) enum LeaseValidity {
     Live,
     /// The leases shrink to their kept parts at the incarnation's [deadline](LivenessTable::deadline).
     Kept,
@@ -162,16 +162,16 @@ impl LivenessTable {
     }
 
     /// Whether the region's leases from this `incarnation` are valid, reduced to their kept parts, or ended.
-    pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> IncarnationFate {
+    pub(super) fn fate(&self, region: RegionId, incarnation: Incarnation) -> LeaseValidity {
         if self.incarnation(region) == Some(incarnation) {
-            return IncarnationFate::Live;
+            return LeaseValidity::Live;
         }
         let run = self.runs.get(&region).copied().unwrap_or_default();
         match run.current.zip(self.lives.get(&region)) {
             Some(((first, _), life)) if incarnation.is_between(first, life.incarnation) => {
-                IncarnationFate::Kept
+                LeaseValidity::Kept
             }
-            _ => IncarnationFate::Ended { kept_until: run.former_until },
+            _ => LeaseValidity::Ended { kept_until: run.former_until },
         }
     }
 

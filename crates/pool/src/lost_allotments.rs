@@ -10,7 +10,7 @@
 
 use super::capacity::PoolCapacity;
 use super::cluster::Cluster;
-use super::entry::{RECOVERS_LOSSES, RegionId};
+use super::entry::{LEVEL_RECOVERS_LOST_TOKENS, RegionId};
 use super::ledger::Ledger;
 use super::ledger_map::LedgerMap;
 use super::ledgers::Ledgers;
@@ -100,7 +100,7 @@ impl LossScan {
     /// For a quota with long windows: the tokens that regions had spent of their reserves before they lost
     /// their data, by their lease records. Below feature level 8, that includes what they had returned.
     pub(super) fn spent_reserves(&self, capacity: &PoolCapacity<'_>, ledger: &Ledger) -> Tokens {
-        let keeps_returns = capacity.feature_level >= RECOVERS_LOSSES;
+        let keeps_returns = capacity.feature_level >= LEVEL_RECOVERS_LOST_TOKENS;
         let spent = |record: &LeaseRecord| {
             let returned = if keeps_returns { (-record.burst).or_zero() } else { Tokens::ZERO };
             (record.reserve() - returned - record.balance().or_zero()).or_zero()
@@ -110,15 +110,15 @@ impl LossScan {
 
     /// Sets aside the unspent tokens in this ledger's lease records that belong to lost data.
     pub(super) fn set_aside(&self, capacity: &PoolCapacity<'_>, ledger: &mut Ledger) {
-        if !keeps_losses(capacity.slot, capacity.feature_level) {
+        if !tracks_lost_allotments(capacity.slot, capacity.feature_level) {
             return;
         }
         for record in ledger.records.iter_mut().filter(|of| self.is_lost(of) && of.is_allotment()) {
             // Leave out the reserve, which is withheld separately.
             let reserve =
                 if capacity.has_layout() { record.reserve() } else { capacity.share_of(record.region).burst };
-            record.lose_beyond(reserve);
-            if capacity.feature_level >= RECOVERS_LOSSES {
+            record.mark_lost_beyond_reserve(reserve);
+            if capacity.feature_level >= LEVEL_RECOVERS_LOST_TOKENS {
                 record.set_aside(record.burst.min(Tokens::ZERO));
             }
         }
@@ -131,8 +131,8 @@ fn is_budget(slot: &PolicySlot) -> bool {
 }
 
 /// Whether the pool remembers this policy's lost allotments, so that they can be given back.
-fn keeps_losses(slot: &PolicySlot, feature_level: u32) -> bool {
-    is_budget(slot) || feature_level >= RECOVERS_LOSSES && slot.policy().is_some_and(|p| p.period().is_some())
+fn tracks_lost_allotments(slot: &PolicySlot, feature_level: u32) -> bool {
+    is_budget(slot) || feature_level >= LEVEL_RECOVERS_LOST_TOKENS && slot.policy().is_some_and(|p| p.period().is_some())
 }
 
 impl Ledgers {
@@ -155,7 +155,7 @@ impl Ledgers {
         for (&bucket, ledger) in self.buckets.after_mut(loss_scan.after).take(count) {
             (loss_scan.after, left) = (Some(bucket), left.saturating_sub(1));
             let slot = limits.policies.slot(ledger.policy);
-            if !slot.is_some_and(|slot| keeps_losses(slot, cluster.feature_level())) {
+            if !slot.is_some_and(|slot| tracks_lost_allotments(slot, cluster.feature_level())) {
                 continue;
             }
             let open = self.windows.get_mut(&bucket);
@@ -192,14 +192,14 @@ impl Ledgers {
 
     /// Puts a bucket's lost allotments back into its pool, together with the unspent tokens of the lease
     /// records that `stale` selects. Returns the number of tokens.
-    pub(super) fn free_lost(
+    pub(super) fn return_lost_allotments(
         &mut self,
         (policy, bucket): (u32, BucketId),
         stale: impl Fn(&LeaseRecord) -> bool,
     ) -> Tokens {
         let ledger = self.buckets.get_mut(&bucket).filter(|ledger| ledger.policy == policy);
         let Some(ledger) = ledger else { return Tokens::ZERO };
-        ledger.records.iter_mut().filter(|r| stale(r)).for_each(|r| r.lose_beyond(Tokens::ZERO));
+        ledger.records.iter_mut().filter(|r| stale(r)).for_each(|r| r.mark_lost_beyond_reserve(Tokens::ZERO));
         let freed = ledger.records.iter_mut().filter_map(LeaseRecord::take_lost).map(|lost| lost.burst).sum();
         ledger.level.tokens += freed;
         freed
@@ -220,7 +220,7 @@ impl LeaseRecord {
 
     /// Caps the tokens that a region had returned before its data loss at its `reserve`, which shrinks when a
     /// quota is lowered. Returns the excess, which the pool must give up.
-    pub(super) fn fit_lost_return(&mut self, reserve: Tokens) -> Tokens {
+    pub(super) fn cap_returned_before_loss(&mut self, reserve: Tokens) -> Tokens {
         let Some(orphan) = self.extra.orphan_mut() else { return Tokens::ZERO };
         let excess = (-orphan.burst - reserve).or_zero();
         orphan.burst += excess;
@@ -228,7 +228,7 @@ impl LeaseRecord {
     }
 
     /// Marks as lost the tokens that the record shows as unspent beyond the `reserve`. A debt stays.
-    pub(super) fn lose_beyond(&mut self, reserve: Tokens) {
+    pub(super) fn mark_lost_beyond_reserve(&mut self, reserve: Tokens) {
         let unspent = (self.balance() - reserve).min(self.burst).or_zero();
         self.set_stated_balance(self.stated_balance().min(Tokens::ZERO));
         self.lose_reserve();

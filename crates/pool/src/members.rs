@@ -168,7 +168,7 @@ impl Members {
     }
 
     /// Skips all epochs and node ids that the old cluster may have used between a backup and its restore.
-    pub(super) fn skip_ahead(&mut self) {
+    pub(super) fn skip_old_epochs_and_node_ids(&mut self) {
         self.next_node =
             self.next_node.div_euclid(RESTORE_NODE_GAP).saturating_add(2).saturating_mul(RESTORE_NODE_GAP);
         for state in &mut self.states {

@@ -47,7 +47,7 @@ pub const VERSIONS_MAX: usize = 64;
 
 /// From this feature level on, a policy that is added again unchanged cancels its removal, if that has not
 /// settled yet.
-const CANCELS_REMOVALS: u32 = 5;
+const LEVEL_CANCELS_REMOVALS: u32 = 5;
 
 /// Stands in `Policies::acked` for witnesses and removed regions, whose acknowledgement no version waits for.
 const NOT_AWAITED: u64 = u64::MAX;
@@ -181,7 +181,7 @@ impl Policies {
             let policy = next.get(&*slot.name).copied().filter(|policy| Some(policy.slides_over()) == window);
             // The removal has emptied the buckets without a ledger, so they start full as in a new policy.
             let resumes = returning == ReturningPolicy::Resumes
-                && cluster.feature_level() >= CANCELS_REMOVALS
+                && cluster.feature_level() >= LEVEL_CANCELS_REMOVALS
                 && policy.is_some_and(|policy| slot.cancel_removal(policy, cluster));
             let continues = policy.filter(|policy| {
                 returning == ReturningPolicy::Resumes
@@ -289,7 +289,7 @@ impl Policies {
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
             *acked = NOT_AWAITED;
         }
-        self.await_holders(NOT_AWAITED, cluster);
+        self.await_old_permits_and_loans(NOT_AWAITED, cluster);
         self.recount(cluster);
     }
 
@@ -309,7 +309,7 @@ impl Policies {
         if let Some(acked) = self.acked.get_mut(usize::from(region.0)) {
             *acked = (*acked).max(version.min(self.version));
         }
-        self.await_holders(version, cluster);
+        self.await_old_permits_and_loans(version, cluster);
         self.recount(cluster);
     }
 
@@ -318,7 +318,7 @@ impl Policies {
     ///
     /// Callers keep permits for their full TTL, and [`largest_reserve`] counts
     /// them meanwhile. A loan also runs to its end, even if the new policy allows none.
-    fn await_holders(&mut self, acked: u64, cluster: &Cluster) {
+    fn await_old_permits_and_loans(&mut self, acked: u64, cluster: &Cluster) {
         let changed = || self.slots.iter().filter(|slot| slot.revisions.len() > 1);
         let holders = changed().filter(|slot| slot.leases_permits());
         let permits = holders.map(PolicySlot::permit_lifetime).max();
@@ -480,7 +480,7 @@ impl Policies {
 
     /// Maps the id of each removed policy to the id of the policy in force that goes on using its buckets, if
     /// there is one.
-    pub(super) fn heirs(&self) -> BTreeMap<u32, u32> {
+    pub(super) fn successor_policy_ids(&self) -> BTreeMap<u32, u32> {
         let by_name: BTreeMap<_, _> = self.iter().map(|(id, policy, _)| (policy.bucket_name(), id)).collect();
         let removed = self.slots.iter().filter(|slot| slot.policy().is_none());
         removed

@@ -55,8 +55,8 @@ pub fn offer_or_balance(record: &LeaseRecord) -> Tokens {
 
 /// Whether a bucket's recorded usage shows its customer's present plan, and not a stored former one.
 #[must_use]
-pub fn follows_customer(pool: &Pool, row: &UsageRow<'_>) -> bool {
-    pool.former_terms.follows_customer(row)
+pub fn shows_current_plan(pool: &Pool, row: &UsageRow<'_>) -> bool {
+    pool.former_terms.shows_current_plan(row)
 }
 
 /// Gives a bucket a ledger that no region has asked for.

@@ -19,8 +19,8 @@ pub use reserve::CountedReserve;
 
 use super::capacity::PoolCapacity;
 use super::demand_mix::RegionDemand;
-use super::entry::{RegionId, SERVES_THROUGH_FAULTS};
-use super::liveness::IncarnationFate;
+use super::entry::{RegionId, LEVEL_ON_PARTITION};
+use super::liveness::LeaseValidity;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{Incarnation, Lease, LeaseEnd, RateAndBurst};
@@ -323,14 +323,14 @@ impl LeaseRecord {
     pub(super) fn note_liveness(&mut self, capacity: &PoolCapacity<'_>) {
         let (lives, Some(incarnation)) = (capacity.liveness, self.tied_incarnation()) else { return };
         let fate = lives.fate(self.region, incarnation);
-        if fate == IncarnationFate::Live {
+        if fate == LeaseValidity::Live {
             return;
         }
         let until = self.expires.max(lives.deadline(self.region, incarnation));
         let kept = self.kept;
-        let is_forfeit = self.holds_rate_or_burst() && capacity.feature_level >= SERVES_THROUGH_FAULTS;
+        let is_forfeit = self.holds_rate_or_burst() && capacity.feature_level >= LEVEL_ON_PARTITION;
         match fate {
-            IncarnationFate::Kept if kept.is_any() => {
+            LeaseValidity::Kept if kept.is_any() => {
                 // Drop the unread tokens together with the burst that holds them. If they stayed on the
                 // record, the pool would take them for a refund and grant them again.
                 self.granted = (self.granted - (self.burst - kept.burst)).or_zero();
@@ -338,7 +338,7 @@ impl LeaseRecord {
                 self.orphan_all_except(if planted(Bug::HalvedAtEachLapse) { halved } else { kept }, until);
                 return;
             }
-            IncarnationFate::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
+            LeaseValidity::Ended { kept_until } if kept.is_any() && !planted(Bug::KeptOrphansEndEarly) => {
                 self.orphan_all_except(RateAndBurst::NONE, until);
                 self.extra.orphan_or_new().keep(kept, kept_until);
             }

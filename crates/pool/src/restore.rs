@@ -98,7 +98,7 @@ impl Pool {
         }
         // The operator has promised that the old cluster's replicas have stopped too, so no further usage can
         // go missing there.
-        self.members().collect::<Vec<_>>().iter().for_each(|old| self.gaps.end_open(&old.name, None));
+        self.members().collect::<Vec<_>>().iter().for_each(|old| self.gaps.end_open_gaps(&old.name, None));
         self.replace_members(members, witnesses)?;
         self.restore.as_mut()?.recounting = self.cluster.holders().map(|member| member.id).collect();
         self.note_unknown_permits();
@@ -179,7 +179,7 @@ impl Pool {
     /// Records that a region has reported its store's usage again after the restore. Records a gap in usage
     /// if some may be missing.
     pub(super) fn note_recount(&mut self, Recounted { region, is_whole }: Recounted) {
-        let Some(now) = self.cluster.furthest_time() else { return };
+        let Some(now) = self.cluster.latest_region_time() else { return };
         let Some(restore) = &mut self.restore else { return };
         let may_have_expired = restore.saved_at.is_some_and(|at| at + REPORT_WITHIN <= now);
         if !restore.recounting.remove(&region) {
@@ -201,7 +201,7 @@ impl Pool {
     /// Gives each of `members` a new node id and epoch, and removes all others.
     fn replace_members(&mut self, members: &[RegionName], witnesses: &[RegionName]) -> Option<()> {
         self.advance(|_| true);
-        self.cluster.members.skip_ahead();
+        self.cluster.members.skip_old_epochs_and_node_ids();
         for old in self.members().collect::<Vec<_>>() {
             // Active and leaving members alike are removed here, and return below under new node ids.
             self.cluster.members.dismiss(old.id);

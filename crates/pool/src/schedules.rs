@@ -8,13 +8,13 @@
 //! windows. Prepaid credit has no next window, and so never has a schedule. An *anchor* is the time from
 //! which a customer's own quota windows are counted.
 
-use super::calendars::LateRegions;
+use super::calendars::RegionsLateForZoneChange;
 use super::cluster::Cluster;
 use super::entry::RegionId;
 use super::members::Members;
 use super::policies::Policies;
 use super::policies::slot::PolicySlot;
-use super::windows::{WINDOW_MAX_PERCENT, WindowsUntil, last_start};
+use super::windows::{WINDOW_MAX_PERCENT, WindowsUntil, latest_usable_window_start};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Policy, Schedule, Share, WindowLayout};
@@ -23,10 +23,10 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A proposed layout begins at least this much later, so that the regions have time to acknowledge it.
-const FIRST_NOTICE: Micros = Micros::seconds(5);
+const LAYOUT_NOTICE_MIN: Micros = Micros::seconds(5);
 /// A proposed layout that is still undecided this soon before it would begin is postponed, so that connected
 /// regions always know a window's layout.
-const DECIDED_AHEAD: Micros = Micros::seconds(2);
+const LAYOUT_DECIDED_AHEAD: Micros = Micros::seconds(2);
 /// The least time from now to which an undecided layout is postponed.
 const POSTPONED_BY: Micros = Micros::seconds(30);
 /// Once a schedule has this many layouts, a new one begins only with a calendar window, even for customers
@@ -136,7 +136,7 @@ impl Schedules {
                 known.lowered_from = Some((earlier.max(known.quota.quota), WindowsUntil::Unsettled));
             }
             (known.quota, known.dormant) = (quota, None);
-            let not_before = boundary(policy, &known.schedule, now + FIRST_NOTICE);
+            let not_before = boundary(policy, &known.schedule, now + LAYOUT_NOTICE_MIN);
             known.schedule.propose(layout_of(policy, members), policies.version(), not_before);
         }
         self.note_proposals();
@@ -144,11 +144,11 @@ impl Schedules {
 
     /// Fixes the first window of each proposed layout that all regions have acknowledged, and postpones the
     /// others if they are about to begin.
-    pub(super) fn decide(&mut self, policies: &Policies, late_regions: &LateRegions, cluster: &Cluster) {
+    pub(super) fn decide(&mut self, policies: &Policies, late_regions: &RegionsLateForZoneChange, cluster: &Cluster) {
         if !self.has_proposals {
             return;
         }
-        let (now, reached) = (cluster.now().unwrap_or_default(), cluster.furthest_time());
+        let (now, reached) = (cluster.now().unwrap_or_default(), cluster.latest_region_time());
         // A region that has missed a change of time zone has already spent its reserve for some later
         // windows.
         let furthest =
@@ -156,10 +156,10 @@ impl Schedules {
         for (id, QuotaSchedule { schedule, .. }, in_force) in self.all_mut(policies) {
             let Some((policy, version)) = in_force.zip(schedule.awaited_version()) else { continue };
             if let Some(furthest) = furthest(id).filter(|_| policies.unacked(version).next().is_none()) {
-                schedule.postpone(boundary(policy, schedule, last_start(furthest)));
+                schedule.postpone(boundary(policy, schedule, latest_usable_window_start(furthest)));
                 schedule.decide();
             } else if !schedule.is_exhausted()
-                && schedule.newest_from().is_some_and(|from| from <= now + DECIDED_AHEAD)
+                && schedule.newest_from().is_some_and(|from| from <= now + LAYOUT_DECIDED_AHEAD)
             {
                 schedule.postpone(boundary(policy, schedule, now + POSTPONED_BY));
             }
@@ -170,7 +170,7 @@ impl Schedules {
     /// Drops the state that concerns only windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, policies: &Policies, now: Micros, furthest: Option<Micros>) {
         let settled = match furthest {
-            Some(time) if policies.is_settled() => WindowsUntil::Before(last_start(time) + Micros(1)),
+            Some(time) if policies.is_settled() => WindowsUntil::Before(latest_usable_window_start(time) + Micros(1)),
             _ => WindowsUntil::Unsettled,
         };
         self.quotas.retain(|id, all| {

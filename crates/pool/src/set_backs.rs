@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// How long a jump of cluster time stays in doubt, in Raft time. Meanwhile the pool ignores the jump when it
 /// decides what data has expired.
-const DOUBTED_FOR: Micros = Micros::seconds(7 * 86_400);
+const CLOCK_JUMP_DOUBTED_FOR: Micros = Micros::seconds(7 * 86_400);
 /// The longest reboot that is assumed. A clock that comes up wrong jumps by its error plus the time of the
 /// reboot.
 const REBOOT_MAX: Micros = Micros::seconds(600);
@@ -30,7 +30,7 @@ pub struct SetBacks {
     count: u64,
     /// The jumps of cluster time, oldest first. `wrong_times` has the same order.
     jumps: Vec<ClockJump>,
-    wrong_times: Vec<WrongTime>,
+    wrong_times: Vec<WrongClockPeriod>,
     /// For each region: the Raft time until which its operations may still carry the wrong times from before
     /// the last set-back.
     unaware_until: BTreeMap<RegionId, Micros>,
@@ -45,7 +45,7 @@ struct ClockJump {
 
 /// A period during which cluster time was ahead of the real time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WrongTime {
+pub struct WrongClockPeriod {
     /// The real time span. It starts at zero if no jump is known.
     pub real: Window,
     /// What cluster time showed meanwhile.
@@ -54,7 +54,7 @@ pub struct WrongTime {
     pub regions: Vec<RegionName>,
 }
 
-impl WrongTime {
+impl WrongClockPeriod {
     /// Whether the wrong time may have moved usage into or out of this window.
     #[must_use]
     pub fn concerns(&self, window: Window) -> bool {
@@ -82,7 +82,7 @@ impl SetBacks {
     }
 
     /// The periods of wrong cluster time that may have moved usage into or out of this window.
-    pub fn concerning(&self, window: Window) -> impl Iterator<Item = &WrongTime> {
+    pub fn concerning(&self, window: Window) -> impl Iterator<Item = &WrongClockPeriod> {
         self.wrong_times.iter().filter(move |wrong| wrong.concerns(window))
     }
 
@@ -97,20 +97,20 @@ impl SetBacks {
     /// The cluster time `now` minus the jumps that are in doubt. Recorded usage and top-ups expire by this
     /// time.
     pub(super) fn trusted_time(&self, now: Micros, raft_time: Micros) -> Micros {
-        let doubted = self.jumps.iter().filter(|jump| raft_time < jump.raft_time + DOUBTED_FOR);
+        let doubted = self.jumps.iter().filter(|jump| raft_time < jump.raft_time + CLOCK_JUMP_DOUBTED_FOR);
         doubted.fold(now, |time, jump| time - (jump.to - jump.from))
     }
 
     /// The jump that a set-back `by` this much undoes: the latest jump of about that size, or else the first
     /// larger one.
-    pub(super) fn jump_of(&self, by: Micros) -> Option<Window> {
+    pub(super) fn jump_undone_by(&self, by: Micros) -> Option<Window> {
         let large = || self.jumps.iter().filter(|jump| by <= jump.to - jump.from + FAR_OFF);
         let jump = large().rfind(|jump| jump.to - jump.from <= by + REBOOT_MAX).or_else(|| large().next())?;
         Some(Window { start: jump.from, end: jump.to })
     }
 
     /// Notes a set-back, of which these `regions` have yet to hear.
-    pub(super) fn add(&mut self, wrong: WrongTime, regions: impl Iterator<Item = RegionId>) {
+    pub(super) fn add(&mut self, wrong: WrongClockPeriod, regions: impl Iterator<Item = RegionId>) {
         self.count = self.count.saturating_add(1);
         self.jumps.retain(|jump| jump.from < wrong.real.start);
         self.unaware_until = regions.map(|region| (region, Micros::MAX)).collect();
@@ -126,7 +126,7 @@ impl SetBacks {
 
     /// Records that a region has learnt of the last set-back. Until cluster time `now` it still used the
     /// wrong time.
-    pub(super) fn note_aware(&mut self, region: RegionId, now: Micros, raft_time: Micros) {
+    pub(super) fn note_set_back_heard(&mut self, region: RegionId, now: Micros, raft_time: Micros) {
         if let Some(until) = self.unaware_until.get_mut(&region).filter(|until| **until == Micros::MAX) {
             *until = raft_time + IN_FLIGHT_MAX;
             self.wrong_times.last_mut().into_iter().for_each(|last| last.last_until(now + REPLICAS_WITHIN));
@@ -134,7 +134,7 @@ impl SetBacks {
     }
 
     /// Whether the region's operations may still carry the wrong times from before the last set-back.
-    pub(super) fn may_be_unaware(&self, region: RegionId, raft_time: Micros) -> bool {
+    pub(super) fn may_have_missed_set_back(&self, region: RegionId, raft_time: Micros) -> bool {
         self.unaware_until.get(&region).is_some_and(|until| raft_time < *until)
     }
 }

@@ -13,7 +13,7 @@
 use super::Pool;
 use super::capacity::PoolCapacity;
 use super::cluster::Cluster;
-use super::entry::COUNTS_EXACTLY;
+use super::entry::LEVEL_EXACT_SINGLE_REGION;
 use super::ledger::Ledger;
 use super::members::Members;
 use super::query::views;
@@ -57,15 +57,15 @@ pub(super) struct SoleRegionChange {
     pub(super) resized: Vec<u32>,
 }
 
-pub(super) fn has_one_holder(members: &Members, feature_level: u32) -> bool {
-    feature_level >= COUNTS_EXACTLY && members.holders().count() == 1
+pub(super) fn has_one_serving_region(members: &Members, feature_level: u32) -> bool {
+    feature_level >= LEVEL_EXACT_SINGLE_REGION && members.holders().count() == 1
 }
 
 impl Cluster {
     /// Whether exactly one region may hold shares, and the feature level has the special rules for that case.
     #[must_use]
-    pub fn has_one_holder(&self) -> bool {
-        has_one_holder(&self.members, self.feature_level())
+    pub fn has_one_serving_region(&self) -> bool {
+        has_one_serving_region(&self.members, self.feature_level())
     }
 
     /// Whether a change moves capacity between the sole region's reserve and the pool.
@@ -81,7 +81,7 @@ impl Cluster {
 impl PoolCapacity<'_> {
     /// Whether this is a token bucket in a cluster where one region serves.
     pub(super) fn is_sole(&self) -> bool {
-        self.slot.leases_rate() && has_one_holder(self.members, self.feature_level)
+        self.slot.leases_rate() && has_one_serving_region(self.members, self.feature_level)
     }
 
     /// The most tokens that the pool may hold, given its present `level` and its unleased (`free`) burst.
@@ -123,16 +123,16 @@ impl Pool {
         raft_time: Micros,
         largest_cost: Tokens,
     ) -> Option<TargetStock> {
-        self.cluster.has_one_holder().then_some(())?;
+        self.cluster.has_one_serving_region().then_some(())?;
         let (capacity, ledger) = self.ledger_at(policy, bucket, raft_time).filter(|(of, _)| of.is_sole())?;
         Some(capacity.stock(&ledger, largest_cost, self.plans_to_keep(policy)))
     }
 
     /// Whether the sole region must send a request for its idle lease. Either a change has left the pool with
     /// rate or with burst that holds no tokens, or the lease has refilled far beyond its target.
-    pub(super) fn has_wrong_stock(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
+    pub(super) fn needs_stock_adjustment(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
         let now = self.cluster.raft_time;
-        let found = self.cluster.has_one_holder().then(|| self.ledger_at(policy, bucket, now)).flatten();
+        let found = self.cluster.has_one_serving_region().then(|| self.ledger_at(policy, bucket, now)).flatten();
         let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.is_sole()) else { return false };
         let stock = capacity.stock(&ledger, record.largest_cost, self.plans_to_keep(policy));
         let has_surplus =
@@ -147,7 +147,7 @@ impl Pool {
         // A restore, or a region that has left, may have spent what the reserve gains.
         let is_first =
             || !self.is_restored() && self.cluster.members.all().filter(|m| !m.witness).count() == 1;
-        (policy.is_token_bucket() || is_sliding(policy)) && self.cluster.has_one_holder() && is_first()
+        (policy.is_token_bucket() || is_sliding(policy)) && self.cluster.has_one_serving_region() && is_first()
     }
 
     /// How often a change of the policy has moved capacity between the sole region's reserve and the pool.
@@ -160,7 +160,7 @@ impl Pool {
     /// Sets in each of the `next` policies how often its capacity has moved between reserve and pool. Also
     /// sets the name under which a sliding limit counts. Returns the changed policies, which are none unless
     /// one region serves (`is_sole`).
-    pub(super) fn count_moves(&self, next: &mut [Policy], is_sole: bool) -> SoleRegionChange {
+    pub(super) fn count_capacity_moves(&self, next: &mut [Policy], is_sole: bool) -> SoleRegionChange {
         let in_force: BTreeMap<&str, (u32, &Policy)> =
             self.limits.policies.iter().map(|(id, policy, _)| (&*policy.name, (id, &**policy))).collect();
         let mut changed = SoleRegionChange::default();

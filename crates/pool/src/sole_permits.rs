@@ -12,7 +12,7 @@
 
 use super::Pool;
 use super::cluster::Cluster;
-use super::entry::COUNTS_EXACTLY;
+use super::entry::LEVEL_EXACT_SINGLE_REGION;
 use super::limits::Limits;
 use super::members::MemberPhase;
 use super::policies::slot::PolicySlot;
@@ -29,8 +29,8 @@ impl Limits {
         let Some(policy) = slot.policy().filter(|policy| policy.permits().is_some()) else { return false };
         let lifetime = self.permit_lifetime(slot.id, cluster.raft_time);
         let knows_all =
-            self.former_ttls.last_unknown().is_none_or(|last| last + lifetime <= cluster.raft_time);
-        cluster.has_one_holder() && (knows_all || policy.counts_permits_later())
+            self.former_ttls.last_unrecorded_permit_at().is_none_or(|last| last + lifetime <= cluster.raft_time);
+        cluster.has_one_serving_region() && (knows_all || policy.counts_permits_later())
     }
 }
 
@@ -58,17 +58,17 @@ impl Pool {
     /// Records that permits may be in use of which no store has a record. A Redis primary that has been
     /// replaced may issue further ones for a while.
     pub(super) fn note_unknown_permits(&mut self) {
-        if self.cluster.feature_level() >= COUNTS_EXACTLY {
+        if self.cluster.feature_level() >= LEVEL_EXACT_SINGLE_REGION {
             let is_restoring = self.unsettled_restore().is_some();
             let last = if is_restoring { Micros::MAX } else { self.cluster.raft_time + LEASE_MAX };
-            self.limits.former_ttls.set_last_unknown(last);
+            self.limits.former_ttls.set_last_unrecorded_permit(last);
         }
     }
 
     /// Once a restore has settled, sets the last time at which unknown permits may have been issued. The old
     /// cluster's permits have ended by then. Call this after policy versions have settled.
     pub(super) fn follow_restore(&mut self) {
-        if self.limits.former_ttls.last_unknown() == Some(Micros::MAX) {
+        if self.limits.former_ttls.last_unrecorded_permit_at() == Some(Micros::MAX) {
             self.note_unknown_permits();
         }
     }

@@ -23,7 +23,7 @@
 mod holders;
 mod kept;
 
-use super::entry::{AckKept, RegionId, StandingAsk};
+use super::entry::{AckKept, RegionId, StandingAllotmentRequest};
 use super::ledger_map::LedgerMap;
 use holders::{BucketResizer, Holders};
 use kept::{KeptStandingParts, kept_parts_apply_until};
@@ -163,7 +163,7 @@ impl StandingAllotments {
     pub(super) fn enlarge(
         &mut self,
         name: BucketId,
-        ask: &StandingAsk,
+        ask: &StandingAllotmentRequest,
         (sizing, active): (&AllotmentSizing, &[RegionId]),
         now: Micros,
     ) {

@@ -67,7 +67,7 @@ impl Pool {
                 _ => Pooling::AsWritten,
             };
         }
-        if returning == ReturningPolicy::Grows || !self.cluster.has_one_holder() {
+        if returning == ReturningPolicy::Grows || !self.cluster.has_one_serving_region() {
             return;
         }
         let has_own_limits = next.iter().any(|policy| policy.plans.is_some() && may_run_unpooled(policy));

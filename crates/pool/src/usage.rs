@@ -15,7 +15,7 @@ mod room;
 mod set_back;
 
 pub(super) use self::held::EstimateTotals;
-pub(super) use self::room::{RowOwner, UsageRoom};
+pub(super) use self::room::{RowOwner, UsageEvictionState};
 use super::entry::{RegionId, UsageCount, UsageReport};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -336,7 +336,7 @@ impl Usage {
         report: &UsageReport,
         dataset_id: u64,
         now: Micros,
-        mut room: UsageRoom<'_>,
+        mut room: UsageEvictionState<'_>,
         limit: impl Fn(&str, BucketId) -> Option<u64>,
     ) {
         if !self.is_newer(report) {
@@ -406,7 +406,7 @@ impl Usage {
         let count =
             UsageCount { bucket, values, total: self.total_of_source(bucket, source).saturating_add(tokens) };
         let (limit, owner_of) = (limit.filter(|_| self.row(bucket).is_none()), |_: &str, _| owner);
-        self.add_count(&period, &count, source, limit, &mut UsageRoom::new(usize::MAX, &owner_of));
+        self.add_count(&period, &count, source, limit, &mut UsageEvictionState::new(usize::MAX, &owner_of));
         self.revision = self.revision.saturating_add(1);
     }
 
@@ -418,7 +418,7 @@ impl Usage {
         count: &UsageCount,
         source: UsageSource,
         limit: Option<u64>,
-        room: &mut UsageRoom<'_>,
+        room: &mut UsageEvictionState<'_>,
     ) -> bool {
         let key = RowKey::of(count.bucket);
         if of.window.end <= self.final_until && source.0 != REPAID.0 {
@@ -456,7 +456,7 @@ impl Usage {
     /// The number of a period in the eviction group `shelf` (see `usage/room.rs`). Creates the period if
     /// necessary.
     fn number_of(&mut self, of: &UsagePeriod, shelf: &str) -> u64 {
-        let key = room::key_on(shelf, of);
+        let key = room::period_key_on_shelf(shelf, of);
         if let Some(number) = self.numbers.get(&key) {
             return *number;
         }

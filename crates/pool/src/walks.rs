@@ -7,7 +7,7 @@
 //! bucket has used in one window, for billing. A bucket's *books* balance if its remaining tokens agree with
 //! its usage.
 
-use super::entry::{GiveBackScope, KEEPS_BOOKS};
+use super::entry::{GiveBackScope, LEVEL_USAGE_RECONCILIATION};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ pub const WALK_SCAN_MAX: usize = 4 * WALK_STEP;
 
 /// The number of items in one step of a walk: `size`, or unlimited below feature level 10.
 pub(super) fn step(size: usize, feature_level: u32) -> usize {
-    if feature_level >= KEEPS_BOOKS { size } else { usize::MAX }
+    if feature_level >= LEVEL_USAGE_RECONCILIATION { size } else { usize::MAX }
 }
 
 /// The state of the running walks. [`Ledgers`](crate::Ledgers) has the scan after a data loss, which comes

@@ -40,7 +40,7 @@ impl LedgerWindow {
         ledger.level.tokens += capacity.burst - std::mem::replace(&mut self.pool, capacity.burst);
         for record in &mut ledger.records {
             let reserve = capacity.share_of(record.region).burst;
-            ledger.level.tokens -= record.fit_lost_return(reserve);
+            ledger.level.tokens -= record.cap_returned_before_loss(reserve);
             if capacity.has_layout() {
                 record.rebase_balance_on_reserve(reserve);
             }
@@ -49,13 +49,13 @@ impl LedgerWindow {
 }
 
 /// The latest start of a window that a region may be using at this cluster time.
-pub(super) fn last_start(cluster_time: Micros) -> Micros {
+pub(super) fn latest_usable_window_start(cluster_time: Micros) -> Micros {
     cluster_time + EARLY_START_MAX
 }
 
 /// The time by which every window of the quota that a region may be using at `cluster_time` has ended.
 pub(super) fn last_end(policy: &Policy, cluster_time: Micros) -> Option<Micros> {
-    let (period, start) = (policy.period()?, last_start(cluster_time));
+    let (period, start) = (policy.period()?, latest_usable_window_start(cluster_time));
     let end = policy.window_at(start)?.end;
     let may_have_anchors = policy.plans.is_some() && period.follows_anchors();
     Some(if may_have_anchors { start + period.shortest().percent(WINDOW_MAX_PERCENT) } else { end })

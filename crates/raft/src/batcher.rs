@@ -224,11 +224,11 @@ impl Batch {
         self.replies.is_empty()
             || self.ops.len() + next.ops.len() <= OPS_MAX
                 && self.bytes + next.bytes <= ENTRY_BYTES_MAX
-                && !(self.has_policy_outcome && next.ops.iter().any(Op::has_outcome))
+                && !(self.has_policy_outcome && next.ops.iter().any(Op::reports_policy_outcome))
     }
 
     fn add(&mut self, proposal: Proposal) {
-        self.has_policy_outcome |= proposal.ops.iter().any(Op::has_outcome);
+        self.has_policy_outcome |= proposal.ops.iter().any(Op::reports_policy_outcome);
         self.ops.extend(proposal.ops.iter().cloned());
         self.bytes += proposal.bytes;
         self.replies.push(proposal.reply);

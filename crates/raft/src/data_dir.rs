@@ -98,7 +98,7 @@ impl NodeIdentity {
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let unassigned = dir.join(UNASSIGNED_FILE);
-                if let Some(entry) = foreign_entry(dir).map_err(io)?.filter(|_| !unassigned.exists()) {
+                if let Some(entry) = first_unexpected_file(dir).map_err(io)?.filter(|_| !unassigned.exists()) {
                     return Err(refuse(format!(
                         "it has no {MARKER_FILE} and is not empty (`{entry}`); name an empty directory"
                     )));
@@ -116,7 +116,7 @@ impl NodeIdentity {
     pub fn ensure_empty(dir: &Path) -> Result<(), RaftError> {
         let io = |source| RaftError::Io { path: dir.to_owned(), source };
         create_dir(dir)?;
-        match foreign_entry(dir).map_err(io)? {
+        match first_unexpected_file(dir).map_err(io)? {
             None => Ok(()),
             Some(entry) => {
                 let what = format!(
@@ -181,7 +181,7 @@ pub(super) fn close_to_others(dir: &Path) {
 }
 
 /// The name of a file or folder that makes `dir` non-empty, if there is one.
-fn foreign_entry(dir: &Path) -> io::Result<Option<String>> {
+fn first_unexpected_file(dir: &Path) -> io::Result<Option<String>> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         // Ignore the file system's own folder, and a temporary marker file left by a crash.

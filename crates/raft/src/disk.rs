@@ -92,7 +92,7 @@ impl Disk {
     }
 
     /// Completes, with the error, only once the log has failed and nothing will repair it.
-    pub async fn log_abandoned(&self) -> io::Result<()> {
+    pub async fn wait_for_permanent_log_failure(&self) -> io::Result<()> {
         self.wait_for(|state| state.log_error.is_some() && !state.retries).await
     }
 
@@ -142,14 +142,14 @@ impl Disk {
 
     /// The highest commit index that the log is known to hold: the one found at startup, or synced since. No
     /// process has ever got a higher one from [`Self::commit_synced`] for this directory.
-    pub fn commit_held(&self) -> u64 {
+    pub fn highest_known_commit(&self) -> u64 {
         self.commit_synced().max(self.commit_at_open())
     }
 
     /// Waits until a restart would find the entry `index` committed, or the node stops.
     pub async fn wait_for_synced_commit(&self, index: u64) {
         let (mut synced, mut states) = (self.commit_synced.subscribe(), self.state.subscribe());
-        while self.commit_held() < index && self.retries() {
+        while self.highest_known_commit() < index && self.retries() {
             tokio::select! {
                 biased;
                 _ = synced.changed() => {}

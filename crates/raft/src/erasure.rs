@@ -53,7 +53,7 @@ pub(super) async fn drop_erased_names(node: Arc<RaftNode>, log: LogStore) {
 /// Takes a new snapshot, deletes all log files and snapshots that precede it, and records that the directory
 /// is clean up to this `revision` of the erasures.
 async fn replace_files(node: &RaftNode, log: &LogStore, revision: u64) -> io::Result<()> {
-    let index = log.end_file().await?;
+    let index = log.start_new_log_file().await?;
     let has_reached = |id: Option<LogId>| id.is_some_and(|id| id.index >= index);
     let wait = || node.raft.wait(Some(STEP_WITHIN));
     sleep(GRACE).await;

@@ -298,8 +298,8 @@ impl Log for Raft {
         propose::all_members_support(&self.node, level)
     }
 
-    fn is_clock_new(&self) -> bool {
-        self.node.local.is_clock_new()
+    fn is_new_leader_without_entry(&self) -> bool {
+        self.node.local.is_new_leader_without_entry()
     }
 
     fn term(&self) -> u64 {
@@ -312,7 +312,7 @@ impl Log for Raft {
 
     fn node_id(&self) -> Option<u64> {
         let removed = self.node.client.peers.is_removed(self.node.client.timing.unreachable_after());
-        let has_entered = self.node.local.has_entered_group.load(Ordering::SeqCst);
+        let has_entered = self.node.local.has_joined_raft_group.load(Ordering::SeqCst);
         (has_entered && !removed).then(|| self.node_id())
     }
 }

@@ -22,7 +22,7 @@ pub struct LocalPool {
     /// Measures how long a restart would take to replay the log.
     pub(super) replay: Replay,
     /// Set once the entry that adds this node to the Raft group is applied.
-    pub(super) has_entered_group: AtomicBool,
+    pub(super) has_joined_raft_group: AtomicBool,
     pool: SharedPool,
     /// A copy of the pool's feature level, readable without the lock.
     feature_level: AtomicU32,
@@ -39,7 +39,7 @@ impl LocalPool {
         Self {
             applied_at: Mutex::new(AppliedAt::restored(&pool)),
             replay: Replay::default(),
-            has_entered_group: AtomicBool::new(false),
+            has_joined_raft_group: AtomicBool::new(false),
             feature_level: AtomicU32::new(pool.cluster().feature_level()),
             pool: SharedPool::new(pool),
             feeds: Feeds::default(),
@@ -118,7 +118,7 @@ impl LocalPool {
     /// Whether this node has just become leader: its Raft clock has started, but no entry that it has stamped
     /// is applied yet.
     #[must_use]
-    pub fn is_clock_new(&self) -> bool {
+    pub fn is_new_leader_without_entry(&self) -> bool {
         let applied = self.applied_at().stamp.term;
         self.clock.borrow().is_some_and(|clock| clock.term() > applied)
     }

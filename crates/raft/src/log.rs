@@ -49,7 +49,7 @@ impl LogStore {
 
     /// Closes the log file that is being written and starts a new one, since a purge deletes only whole
     /// files. Returns an upper bound on the entry indexes in the closed files.
-    pub(super) async fn end_file(&self) -> io::Result<u64> {
+    pub(super) async fn start_new_log_file(&self) -> io::Result<u64> {
         let file = self.wal.open_file()?;
         while self.wal.open_file()? == file {
             self.wal.write_synced(LogWrite::Pad).await?;

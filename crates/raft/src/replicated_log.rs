@@ -53,7 +53,7 @@ pub trait Log: Clone + Send + Sync + 'static {
     fn term(&self) -> u64;
 
     /// Whether this region has just become leader, and no entry that it has stamped is applied yet.
-    fn is_clock_new(&self) -> bool;
+    fn is_new_leader_without_entry(&self) -> bool;
 
     /// This region's node id, or `None` if it has yet to enter the Raft group, or if every peer that answers
     /// reports that the region was removed.

@@ -225,7 +225,7 @@ async fn pre_vote(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes
 
 async fn read_vote(node: &RaftNode, body: Body) -> Result<VoteRequest<TypeConfig>, RouteError> {
     let call: wire::VoteCall = read_request(body, CALL_BYTES_MAX).await?;
-    Ok(call.for_voter(node.raft.server_metrics().borrow_watched().vote))
+    Ok(call.into_vote_request(node.raft.server_metrics().borrow_watched().vote))
 }
 
 async fn append(State(node): State<Arc<RaftNode>>, body: Body) -> Result<Bytes, RouteError> {

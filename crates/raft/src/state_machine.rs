@@ -67,7 +67,7 @@ impl StateMachine {
 
     fn set_membership(&mut self, membership: Membership) {
         let is_listed = membership.membership().get_node(&self.node_id).is_some();
-        self.local.has_entered_group.fetch_or(is_listed, Ordering::SeqCst);
+        self.local.has_joined_raft_group.fetch_or(is_listed, Ordering::SeqCst);
         self.membership = membership;
     }
 

@@ -30,7 +30,7 @@ pub(super) async fn resolve_changes(node: Arc<RaftNode>) {
     let mut first_seen = BTreeMap::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let members = half_changed(&node);
+        let members = half_changed_members(&node);
         first_seen.retain(|id, _| members.iter().any(|member| member.node == *id));
         for member in members {
             let age = first_seen.entry(member.node).or_insert_with(Instant::now).elapsed();
@@ -49,7 +49,7 @@ pub(super) async fn resolve_changes(node: Arc<RaftNode>) {
 }
 
 /// The members on which the pool and the Raft group disagree. Empty unless this node leads and is up to date.
-fn half_changed(node: &RaftNode) -> Vec<Member> {
+fn half_changed_members(node: &RaftNode) -> Vec<Member> {
     let metrics = node.raft.metrics().borrow_watched().clone();
     let is_current = metrics.last_applied.is_some_and(|last| last.leader_id == *metrics.vote.leader_id());
     if metrics.current_leader != Some(metrics.id) || !is_current {
@@ -66,7 +66,7 @@ async fn undo_addition(node: &RaftNode, member: &Member) {
     // Holding the permit blocks other membership changes, so the node cannot be added to the group between
     // the check and the proposal.
     let Ok(_permit) = node.change_permits.try_acquire() else { return };
-    if !half_changed(node).contains(member) {
+    if !half_changed_members(node).contains(member) {
         return;
     }
     let remove = Op::RemoveRegion(RemoveRegion { region: member.id, node: member.node, presume_dead: true });

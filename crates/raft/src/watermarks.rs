@@ -38,7 +38,7 @@ impl Watermarks {
     /// Reads the file. The log must already be open on `disk`.
     pub fn open(dir: &Path, instance: u64, disk: Arc<Disk>) -> Result<Self, RaftError> {
         let saved: BTreeMap<u64, u64> = read_or_default(dir, FILE)?;
-        let is_old_copy = saved.get(&instance).is_some_and(|own| *own > disk.commit_held()).into();
+        let is_old_copy = saved.get(&instance).is_some_and(|own| *own > disk.highest_known_commit()).into();
         let (by_instance, saved) = (saved.clone().into(), saved.into());
         Ok(Self { dir: dir.to_owned(), instance, disk, by_instance, saved, is_old_copy })
     }
@@ -64,7 +64,7 @@ impl Watermarks {
         if let Some((from, watermark)) = sender(headers).zip(number(headers, header::WATERMARK)) {
             self.record(from, watermark);
         }
-        if number(headers, header::TO_WATERMARK).is_some_and(|own| own > self.disk.commit_held()) {
+        if number(headers, header::TO_WATERMARK).is_some_and(|own| own > self.disk.highest_known_commit()) {
             self.mark_old_copy();
         }
     }
@@ -72,7 +72,7 @@ impl Watermarks {
     /// Records that this directory lacks something that the node once had on disk.
     pub fn mark_old_copy(&self) {
         if !self.is_old_copy() {
-            self.record(self.instance, self.disk.commit_held().saturating_add(1));
+            self.record(self.instance, self.disk.highest_known_commit().saturating_add(1));
             self.save();
             quorate_logging::error!(dir = %self.dir.display(), "data_dir is an old copy; see docs/operating/recover.md");
             self.is_old_copy.store(true, Ordering::SeqCst);
@@ -92,7 +92,7 @@ impl Watermarks {
     /// Whether [`Self::save`] should be called: the disk works, and the log has committed entries. A
     /// directory without entries may yet be emptied, so it gets no file.
     pub fn needs_saving(&self) -> bool {
-        self.disk.commit_held() > 0 && self.disk.problem().is_none()
+        self.disk.highest_known_commit() > 0 && self.disk.problem().is_none()
     }
 
     /// Writes the watermarks if they have changed. Blocks.

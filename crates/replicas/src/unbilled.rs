@@ -19,7 +19,7 @@
 use super::liveness_socket::{self, SocketWatcher};
 use super::messages::{PUBLISH_PERIOD, UsageStatus};
 use quorate_clock as clock;
-use quorate_pool::ReplicaFate;
+use quorate_pool::ReplicaUsageOutcome;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
 use quorate_store::link::{ABSENT_MAX, ReplicaLink, SIGNED_OFF};
@@ -97,7 +97,7 @@ impl UnbilledReplicas {
         let Some(UsageStatus { entry, has_backlog, answers }) = status else { return };
         answers.into_iter().for_each(|answers| self.usage.add_answers(id, answers));
         if let Some(abandoned) = before.as_ref().filter(|before| before.entry != entry) {
-            self.usage.report_fate(abandoned.entry, ReplicaFate::Ended);
+            self.usage.report_fate(abandoned.entry, ReplicaUsageOutcome::Ended);
         }
         // A status may have waited in the store before the member read it.
         let at = clock::now() - (shared.now() - sent_at).or_zero();
@@ -128,9 +128,9 @@ impl UnbilledReplicas {
             for (entry, fate) in self.find_fates(&reading, asked - answers_since) {
                 let has_gap = self.usage.gaps_in_log().get(&entry).copied();
                 let is_known = match fate {
-                    ReplicaFate::Silent => has_gap == Some(true),
-                    ReplicaFate::Ended => has_gap == Some(false),
-                    ReplicaFate::Delivered => has_gap.is_none(),
+                    ReplicaUsageOutcome::Silent => has_gap == Some(true),
+                    ReplicaUsageOutcome::Ended => has_gap == Some(false),
+                    ReplicaUsageOutcome::Delivered => has_gap.is_none(),
                 };
                 if judged.insert(entry, fate) != Some(fate)
                     && !(is_known && self.usage.is_fate_reported(entry))
@@ -207,7 +207,7 @@ impl UnbilledReplicas {
 
     /// What became of each replica that the log should hear of, by its id on the unbilled list.
     /// `answered_for` is how long the store has been answering without a break.
-    fn find_fates(&self, reading: &UnbilledReading, answered_for: Micros) -> BTreeMap<u64, ReplicaFate> {
+    fn find_fates(&self, reading: &UnbilledReading, answered_for: Micros) -> BTreeMap<u64, ReplicaUsageOutcome> {
         let (all, gaps_in_log, mut fates) = (self.heard(), self.usage.gaps_in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {
@@ -219,24 +219,24 @@ impl UnbilledReplicas {
                 && (has_successor() || liveness_socket::is_gone(entry))
         };
         if answered_for >= ABSENT_AFTER {
-            fates.extend(reading.absent.iter().map(|entry| (*entry, ReplicaFate::Silent)));
+            fates.extend(reading.absent.iter().map(|entry| (*entry, ReplicaUsageOutcome::Silent)));
         }
         // Wait until the statuses that queued up during an outage have been read.
         if answered_for >= LATE_AFTER {
             let open = gaps_in_log.iter().filter(|(_, is_open)| **is_open).map(|(entry, _)| entry);
             let ended = reading.late.iter().chain(open).filter(|entry| has_ended(**entry));
-            fates.extend(ended.map(|entry| (*entry, ReplicaFate::Ended)));
+            fates.extend(ended.map(|entry| (*entry, ReplicaUsageOutcome::Ended)));
         }
         for heard in all.values() {
             let is_back = heard.is_running() && !heard.has_backlog && gaps_in_log.contains_key(&heard.entry);
             match heard.end {
-                Some(true) => fates.insert(heard.entry, ReplicaFate::Ended),
-                Some(false) => fates.insert(heard.entry, ReplicaFate::Delivered),
-                None if is_back => fates.insert(heard.entry, ReplicaFate::Delivered),
+                Some(true) => fates.insert(heard.entry, ReplicaUsageOutcome::Ended),
+                Some(false) => fates.insert(heard.entry, ReplicaUsageOutcome::Delivered),
+                None if is_back => fates.insert(heard.entry, ReplicaUsageOutcome::Delivered),
                 None => None,
             };
         }
-        fates.extend(reading.signed_off.iter().map(|entry| (*entry, ReplicaFate::Delivered)));
+        fates.extend(reading.signed_off.iter().map(|entry| (*entry, ReplicaUsageOutcome::Delivered)));
         fates
     }
 
@@ -270,15 +270,15 @@ impl LastStatus {
     }
 }
 
-fn log(fate: ReplicaFate) {
+fn log(fate: ReplicaUsageOutcome) {
     match fate {
-        ReplicaFate::Silent => {
+        ReplicaUsageOutcome::Silent => {
             quorate_logging::warn!("a replica is silent or behind, and may hold usage that Redis lacks")
         }
-        ReplicaFate::Ended => {
+        ReplicaUsageOutcome::Ended => {
             quorate_logging::warn!("a replica has ended, and usage may have gone with it")
         }
-        ReplicaFate::Delivered => {
+        ReplicaUsageOutcome::Delivered => {
             quorate_logging::info!("a replica that was silent has lost no usage")
         }
     }

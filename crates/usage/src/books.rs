@@ -21,7 +21,7 @@ pub use self::reading::{StoreBalance, read_buckets};
 
 use crate::Leases;
 use quorate_bugs::{Bug, planted};
-use quorate_pool::{KEEPS_BOOKS, Op, Pool, Reconcile, Reconciled, RegionId, Statement};
+use quorate_pool::{LEVEL_USAGE_RECONCILIATION, Op, Pool, Reconcile, BucketToReconcile, RegionId, Statement};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -142,10 +142,10 @@ impl Reconciler {
                 );
             }
             let is_off = mismatch.difference != Tokens::ZERO || mismatch.stated_drift != reading.drift;
-            if is_on_record && is_off && pool.cluster().feature_level() >= KEEPS_BOOKS {
+            if is_on_record && is_off && pool.cluster().feature_level() >= LEVEL_USAGE_RECONCILIATION {
                 log_correction(region, &pool, statement, mismatch);
                 let (drift, former_drift) = (reading.drift, mismatch.stated_drift);
-                buckets.push(Reconciled {
+                buckets.push(BucketToReconcile {
                     policy: statement.policy,
                     bucket: statement.bucket,
                     drift,

@@ -30,7 +30,7 @@ use self::recount::Recount;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
-    AdvanceReport, Counted, HOLDS_ESTIMATES, KEEPS_BOOKS, KEEPS_ROOM, Op, Pool, RegionId, ReportedFrom,
+    AdvanceReport, Counted, LEVEL_OPEN_ESTIMATES, LEVEL_USAGE_RECONCILIATION, LEVEL_ROOM_FOR_CUSTOMERS, Op, Pool, RegionId, UsageReportOrigin,
     USAGE_ROWS_MAX, Usage, UsageCount, UsageReport,
 };
 use quorate_quota::amount::Micros;
@@ -274,7 +274,7 @@ impl UsageReports {
             let pool = region.pool();
             core.pool().set_usage(pool.usage(), dataset_id.map(|dataset_id| (me, dataset_id)));
             self.publish_metrics(region, pool.usage());
-            core.estimates().set_held(pool.cluster().feature_level() >= HOLDS_ESTIMATES);
+            core.estimates().set_held(pool.cluster().feature_level() >= LEVEL_OPEN_ESTIMATES);
             self.bookings.follow(core, &pool, me, region.epoch().is_some());
             let is_counted = is_counting(core) || pool.usage().revision() > 0 || pool.awaits_recount(me);
             let is_counted = is_counted || pool.erasures().awaits(me);
@@ -456,9 +456,9 @@ impl UsageReports {
         let report = Box::new(UsageReport { region: me, epoch, seq, periods, complete_until: until });
         self.unconfirmed_since.get_or_insert(now);
         let source = match dataset {
-            ReportedDataset::Store { gap: None, .. } => ReportedFrom::Store,
-            ReportedDataset::Store { gap: Some(_), .. } => ReportedFrom::StoreWithGap,
-            ReportedDataset::LostDataset(dataset_id) => ReportedFrom::LostDataset(dataset_id),
+            ReportedDataset::Store { gap: None, .. } => UsageReportOrigin::Store,
+            ReportedDataset::Store { gap: Some(_), .. } => UsageReportOrigin::StoreWithGap,
+            ReportedDataset::LostDataset(dataset_id) => UsageReportOrigin::LostDataset(dataset_id),
         };
         self.hold_until_on_disk(region, (Op::ReportUsage(report, source), &counts), session, now);
         self.sent = Some(SentUsage { id: (epoch, seq), dataset, counts, read_at, sent_at: now });
@@ -473,7 +473,7 @@ impl UsageReports {
         session: Session,
         now: Micros,
     ) {
-        let former = if let Op::ReportUsage(_, ReportedFrom::LostDataset(dataset_id)) = report {
+        let former = if let Op::ReportUsage(_, UsageReportOrigin::LostDataset(dataset_id)) = report {
             Some(dataset_id)
         } else {
             None
@@ -691,7 +691,7 @@ fn advances(
 ) -> Option<Op> {
     let counts =
         Vec::from_iter(counts.iter().filter_map(|of| Some((AdvanceLabel::decode(&of.label)?, of.total))));
-    let is_due = !counts.is_empty() && region.pool().cluster().feature_level() >= KEEPS_BOOKS;
+    let is_due = !counts.is_empty() && region.pool().cluster().feature_level() >= LEVEL_USAGE_RECONCILIATION;
     is_due.then(|| Op::ReportAdvances(Box::new(AdvanceReport { region: me, epoch, seq, dataset_id, counts })))
 }
 
@@ -714,7 +714,7 @@ fn used_before_loss(
 }
 
 fn can_limit_rows(region: &Region<impl Log, impl RegionStore>) -> bool {
-    region.pool().cluster().feature_level() >= KEEPS_ROOM
+    region.pool().cluster().feature_level() >= LEVEL_ROOM_FOR_CUSTOMERS
 }
 
 /// Groups the `counts` by policy and window, as a report carries them.

@@ -10,7 +10,7 @@
 use super::caller::Caller;
 use super::offer::{QUOTA, TURN};
 use super::{HOUR, KEY, POLICIES, expiries};
-use quorate_pool::{DatedCredit, Pool};
+use quorate_pool::{ExpiringCredit, Pool};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::CustomerId;
@@ -47,7 +47,7 @@ pub async fn close(caller: &mut Caller<'_>) -> Option<String> {
     let is_marked = rows.iter().any(|row| row.is_marked);
     let charged = books.charged().filter(|_| !is_marked);
     let dated = world.bound.with_pool(|pool| pool.dated_credits(CustomerId::of(name)).next());
-    let expired = dated.as_ref().map_or(0, DatedCredit::expired);
+    let expired = dated.as_ref().map_or(0, ExpiringCredit::expired);
     let is_hour_overpaid = |(size, rows): (i64, [Row; 2])| {
         let full = rows.map(|row| row.is_full(size));
         let each = [[full[0], false], [false, full[1]]].map(|hours| books.credit_paid_in(hours).max(0));

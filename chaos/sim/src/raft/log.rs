@@ -111,8 +111,8 @@ impl Log for SimLog {
         self.local.applied_at().stamp.term
     }
 
-    fn is_clock_new(&self) -> bool {
-        self.local.is_clock_new()
+    fn is_new_leader_without_entry(&self) -> bool {
+        self.local.is_new_leader_without_entry()
     }
 
     fn is_leader(&self) -> bool {

@@ -481,10 +481,10 @@ impl Node {
 
     /// Proposals share an entry, unless both have an outcome.
     pub fn take_batches(&mut self) -> Vec<(Vec<Op>, Vec<Reply>)> {
-        let has_outcome = |ops: &[Op]| ops.iter().any(Op::has_outcome);
+        let reports_policy_outcome = |ops: &[Op]| ops.iter().any(Op::reports_policy_outcome);
         let (mut closed, mut open) = (Vec::new(), (Vec::new(), Vec::new()));
         for (ops, reply) in std::mem::take(&mut self.queue) {
-            if has_outcome(&ops) && has_outcome(&open.0) {
+            if reports_policy_outcome(&ops) && reports_policy_outcome(&open.0) {
                 closed.push(std::mem::take(&mut open));
             }
             open.0.extend(ops);

@@ -3,7 +3,7 @@
 
 use super::customers::time_text;
 use super::{expiring_credit, scheduled};
-use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, HistoryChange, Pool};
+use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, CustomerHistoryEvent, Pool};
 use quorate_quota::customers::{CustomerId, CustomerTerms, Setting};
 use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc3339};
 
@@ -38,10 +38,10 @@ fn shown(pool: &Pool, policy: &str, tokens: u64) -> String {
     amount_text(unit(pool, policy).as_ref(), tokens)
 }
 
-fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
+fn describe(pool: &Pool, change: &CustomerHistoryEvent) -> Option<String> {
     match change {
-        HistoryChange::Made(change) => describe_event(pool, change),
-        HistoryChange::Repeated(change) => match &**change {
+        CustomerHistoryEvent::Made(change) => describe_event(pool, change),
+        CustomerHistoryEvent::Repeated(change) => match &**change {
             CustomerEventKind::Restarted { id } => {
                 Some(format!("the restart with the id {id} was repeated, and changed nothing"))
             }
@@ -52,7 +52,7 @@ fn describe(pool: &Pool, change: &HistoryChange) -> Option<String> {
             }
             _ => None,
         },
-        HistoryChange::Corrected(corrected) => {
+        CustomerHistoryEvent::Corrected(corrected) => {
             let Corrected { policy, values, left } = &**corrected;
             let left = left.map(|left| shown(pool, policy, left.floor().unsigned_abs()));
             let done = left.map_or("reset".into(), |left| format!("set to {left} left"));

@@ -19,7 +19,7 @@ use quorate_config::ValueError;
 use quorate_config::customers::{FieldError, Intent, Reader, TermsAndSchedule, has_dates, to_json};
 use quorate_config::error::excerpt;
 use quorate_pool::{
-    AllScheduled, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
+    ScheduledCustomerChanges, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Catalogue, Customer, CustomerId, CustomerTerms, Customers, Plan, Scheduled};
@@ -45,7 +45,7 @@ const FAULTS_MAX: usize = 100;
 /// A copy of the customers, and of the policies with a `customer_key`, as of one Raft log index.
 struct CustomerCatalog<'a> {
     customer_map: Customers,
-    scheduled: AllScheduled,
+    scheduled: ScheduledCustomerChanges,
     policies: Vec<Arc<Policy>>,
     /// The distinct `customer_key`s of the `policies`. Most clusters have one.
     keys: BTreeSet<Arc<str>>,

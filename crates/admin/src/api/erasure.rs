@@ -117,7 +117,7 @@ async fn other_rows(admin: &Admin, id: CustomerId, names: ErasedNames) -> Result
     let usage = admin.raft().pool().read().usage().clone();
     let walk = move || {
         let others = usage.rows(None, None).filter(|row| CustomerId::in_bucket(row.bucket) != id);
-        let named = others.filter(|row| names.in_values(row.bucket, row.values));
+        let named = others.filter(|row| names.matches_bucket_values(row.bucket, row.values));
         Vec::from_iter(named.map(|row| row.bucket).take(ERASED_BUCKETS_MAX + 1))
     };
     match tokio::task::spawn_blocking(walk).await {

@@ -2,7 +2,7 @@
 //! each such date.
 
 use super::customers::time_text;
-use quorate_pool::{DatedCredit, DatedPart, Pool};
+use quorate_pool::{ExpiringCredit, ExpiringCreditPart, Pool};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -19,7 +19,7 @@ pub(super) fn expiring(pool: &Pool, bucket: BucketId) -> Vec<Expiring> {
 
 /// The tokens of a bucket's credit that have expired unspent.
 pub(super) fn expired(pool: &Pool, bucket: BucketId) -> i64 {
-    pool.dated_credit(bucket).as_ref().map_or(0, DatedCredit::expired)
+    pool.dated_credit(bucket).as_ref().map_or(0, ExpiringCredit::expired)
 }
 
 /// Caps the sum of the `expiring` parts at the tokens `remaining` in the regions' stores. The parts come from
@@ -38,7 +38,7 @@ pub(super) fn history(pool: &Pool, customer: CustomerId) -> Vec<(Micros, Custome
     let mut entries = Vec::new();
     for credit in pool.dated_credits(customer) {
         let Some(view) = pool.policies().find(|view| view.id == credit.policy) else { continue };
-        entries.extend(credit.past().map(|&DatedPart { expires, amount, unspent, .. }| {
+        entries.extend(credit.past().map(|&ExpiringCreditPart { expires, amount, unspent, .. }| {
             let (policy, amount) = (&view.policy.name, view.policy.amount_text(amount));
             let change = match unspent {
                 0 => format!("{amount} of {policy} reached its date, and nothing was left to expire"),

@@ -15,8 +15,8 @@ pub(super) fn has_trace(pool: &Pool, id: CustomerId, names: &ErasedNames) -> boo
     is_customer(pool, id)
         || pool.customers().knows(id)
         || !pool.customer_history(id).is_empty()
-        || pool.trail().resets().any(|(_, reset)| names.in_text(reset.bucket, &reset.values))
-        || pool.pauses().iter().any(|(bucket, pause)| names.in_text(bucket, &pause.values))
+        || pool.trail().resets().any(|(_, reset)| names.matches_values_text(reset.bucket, &reset.values))
+        || pool.pauses().iter().any(|(bucket, pause)| names.matches_values_text(bucket, &pause.values))
 }
 
 /// Whether the customer's `activity` shows any request: a denial, or a balance below its limit. The usage

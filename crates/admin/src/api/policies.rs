@@ -15,7 +15,7 @@ use crate::overview::STALE_AFTER;
 use quorate_clock as clock;
 use quorate_config as config;
 use quorate_pool::{
-    ChangeNote, ChangePreview, HOLDS_ESTIMATES, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome,
+    ChangeNote, ChangePreview, LEVEL_OPEN_ESTIMATES, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome,
     SetPolicies, Withholding, compress,
 };
 use quorate_quota::limit::Limit;
@@ -142,7 +142,7 @@ async fn leave_unchanged(
     }
     // During an upgrade the probe must include the policies with plans: a leader of 0.7.0 refuses a change
     // that drops them before it compares versions.
-    let is_upgrading = admin.raft().pool().read().cluster().feature_level() < HOLDS_ESTIMATES;
+    let is_upgrading = admin.raft().pool().read().cluster().feature_level() < LEVEL_OPEN_ESTIMATES;
     let sold = in_force.policies.iter().filter(|policy| is_upgrading && policy.plans.is_some());
     let probe =
         SetPolicies { expected: Some(u64::MAX), policies: sold.map(|policy| policy.as_written()).collect() };

@@ -6,7 +6,7 @@ use super::proposal::{COMMIT_TIMEOUT, apply_error, audit_note, await_applied, ch
 use crate::Admin;
 use crate::clocks::WallClocks;
 use quorate_clock as clock;
-use quorate_pool::{Op, PolicyOutcome, Pool, SetBack, WrongTime};
+use quorate_pool::{Op, PolicyOutcome, Pool, SetBack, WrongClockPeriod};
 use quorate_quota::limit::Period;
 use quorate_quota::policy::Policy;
 use quorate_server::admin::{ApplyError, SetBackRequest};
@@ -60,7 +60,7 @@ pub async fn set_back(admin: &Admin, request: SetBackRequest) -> Result<TimeSetB
 /// The quotas that may be spent twice once cluster time is set back, because the wrong time had already ended
 /// their current window. If customers have anchors (their own start dates for windows), any window may have
 /// ended.
-fn spendable_twice(pool: &Pool, wrong: &WrongTime) -> Vec<String> {
+fn spendable_twice(pool: &Pool, wrong: &WrongClockPeriod) -> Vec<String> {
     let had_ended = |policy: &&Policy| {
         let has_anchors = policy.plans.is_some()
             && policy.window_period().is_some_and(Period::follows_anchors)

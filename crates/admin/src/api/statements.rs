@@ -5,7 +5,7 @@ use super::customers::{time_text, unknown};
 use crate::Admin;
 use crate::status::bucket::parse_bucket_id;
 use quorate_config::error::excerpt;
-use quorate_pool::{CreditAccount, CreditMonth, CreditStatements, HOLDS_ESTIMATES, Movements, Usage};
+use quorate_pool::{CreditAccount, CreditMonth, CreditStatements, LEVEL_OPEN_ESTIMATES, Movements, Usage};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Customers};
@@ -32,7 +32,7 @@ struct StatementSelection {
 pub(super) fn scan(admin: &Admin, query: StatementQuery) -> Result<StatementScan, ApplyError> {
     let pool = admin.raft().pool();
     let pool = pool.read();
-    if pool.cluster().feature_level() < HOLDS_ESTIMATES {
+    if pool.cluster().feature_level() < LEVEL_OPEN_ESTIMATES {
         return Err(ApplyError::Refused(
             "statements begin once you have run `quorate upgrade finish`".into(),
         ));

@@ -34,7 +34,7 @@ pub fn erase_events(admin: &Admin) {
 /// of the erased `names`.
 fn is_about(event: &str, names: &ErasedNames) -> bool {
     let Some((_, rest)) = event.split_once(": the bucket ") else { return false };
-    rest.match_indices(" was ").any(|(end, _)| names.in_text(BucketId::default(), &rest[..end]))
+    rest.match_indices(" was ").any(|(end, _)| names.matches_values_text(BucketId::default(), &rest[..end]))
 }
 
 /// Hides the buckets of erased customers that have not called again: in this region's `reading`, and in the
@@ -42,9 +42,9 @@ fn is_about(event: &str, names: &ErasedNames) -> bool {
 pub fn hide_erased(admin: &Admin, reading: &mut MeterReading) {
     let since = admin.core().time().now().unwrap_or_default() - METERED_FOR;
     let names: ErasedNames = admin.raft().pool().read().erasures().since(since).collect();
-    reading.buckets.retain(|of| of.idle == 0 || !names.in_text(of.bucket, &of.label));
+    reading.buckets.retain(|of| of.idle == 0 || !names.matches_values_text(of.bucket, &of.label));
     let mut overview = admin.overview.data();
     for (_, report) in overview.peer_reports.values_mut().filter(|(at, _)| at.elapsed() >= STALE_AFTER) {
-        report.buckets.retain(|of| !names.in_text(parse_bucket_id(&of.bucket).unwrap_or_default(), &of.what));
+        report.buckets.retain(|of| !names.matches_values_text(parse_bucket_id(&of.bucket).unwrap_or_default(), &of.what));
     }
 }

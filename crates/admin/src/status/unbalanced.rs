@@ -3,7 +3,7 @@
 
 use super::withheld::describe;
 use crate::Admin;
-use quorate_pool::{KEEPS_BOOKS, Pool, Statement, Withholding};
+use quorate_pool::{LEVEL_USAGE_RECONCILIATION, Pool, Statement, Withholding};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_server::state::WithholdingState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ pub async fn find(
 ) -> Unbalanced {
     let (pool, until) = (admin.raft().pool(), Instant::now() + SCAN_TIME_MAX);
     let mut policies = BTreeSet::from_iter(pool.read().statements().policies().filter(|id| wanted(*id)));
-    if pool.read().cluster().feature_level() < KEEPS_BOOKS {
+    if pool.read().cluster().feature_level() < LEVEL_USAGE_RECONCILIATION {
         policies.clear();
     }
     let (mut parts, mut after, mut is_done) = (BTreeMap::new(), None, policies.is_empty());

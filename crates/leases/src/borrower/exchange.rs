@@ -11,7 +11,7 @@ use super::types::{
 };
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{
-    LeaseRecord, LeaseRequest, LeaseTenure, Op, RateRequest, RateTerms, SlotRequest, WindowLeaseRequest,
+    LeaseRecord, LeaseRequest, LeaseTenure, Op, RateRequest, TokenLeaseOptions, SlotRequest, WindowLeaseRequest,
 };
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, RateAndBurst};
@@ -379,7 +379,7 @@ impl LeaseExchange {
                 let want = if ceiling.keeps_empty_burst { store.burst } else { plan.want };
                 let request = LeaseRequest { level: request.level - plan.waiting, want, ..request };
                 let &RequestContext { held_in, keeping, .. } = context;
-                let terms = RateTerms { held_in, keeping, booking: plan.booking };
+                let terms = TokenLeaseOptions { held_in, keeping, booking: plan.booking };
                 Op::RequestTokens {
                     request: RateRequest { request, debt, refund },
                     terms: Box::new(terms),

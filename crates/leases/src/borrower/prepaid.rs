@@ -53,7 +53,7 @@ struct PrepaidPlanner<'a> {
 /// The most tokens that a region may hold of this prepaid `balance`.
 fn held_max(input: &PlannerInput<'_>, balance: Tokens) -> Tokens {
     let few = input.largest_charge.mul_div(FEW_REQUESTS, 1);
-    let is_sole = input.state.pool.cluster().has_one_holder() && balance.is_positive();
+    let is_sole = input.state.pool.cluster().has_one_serving_region() && balance.is_positive();
     let few = if is_sole { few } else { few.min(balance.percent(SHARED_PERCENT)) };
     balance.percent(CREDIT_HELD_PERCENT).max(few)
 }
@@ -89,7 +89,7 @@ impl<'a> PrepaidPlanner<'a> {
         let state = input.state;
         let is_active = state.queued.is_positive() || state.now < input.last_demand + IDLE_AFTER;
         let is_wanted_elsewhere =
-            view.others_wait || view.overdrawn || view.is_drained && !state.pool.cluster().has_one_holder();
+            view.others_wait || view.overdrawn || view.is_drained && !state.pool.cluster().has_one_serving_region();
         let balance = if is_wanted_elsewhere {
             Tokens::ZERO
         } else {

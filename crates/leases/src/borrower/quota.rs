@@ -144,7 +144,7 @@ impl<'a> QuotaPlanner<'a> {
     /// overdraw their own buckets against them.
     fn assumed_level(&self) -> Tokens {
         let (state, view) = (self.input.state, &self.view);
-        let backs_overdrafts = view.left < state.overdraft && !state.pool.cluster().has_one_holder();
+        let backs_overdrafts = view.left < state.overdraft && !state.pool.cluster().has_one_serving_region();
         let is_read = view.is_budget || self.is_scarce || backs_overdrafts;
         if is_read { view.unspent_here - state.share.burst } else { Tokens::ZERO }
     }

@@ -32,7 +32,7 @@ mod turns;
 use super::debts;
 use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, kept_after_lowering};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
-use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, goes_by_rate};
+use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, keeps_to_fair_rate_share};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
 use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
@@ -222,7 +222,7 @@ impl<'a> RatePlanner<'a> {
         let turns = view.is_shared.then(turns).flatten();
         let stock = state.pool.stock(state.policy, state.bucket, state.raft_time(), input.largest_cost);
         let is_steady =
-            !fills_slowly && !takes_tokens_only && goes_by_rate(division.rate, input.largest_cost, input.mix);
+            !fills_slowly && !takes_tokens_only && keeps_to_fair_rate_share(division.rate, input.largest_cost, input.mix);
         let is_flooded = view.is_contended && view.is_shared && is_steady;
         let is_denying = input.denying_for > OVERLOADED_AFTER || input.kept_back.is_positive();
         let is_light = is_flooded && view.is_met && demand.is_positive();

@@ -248,7 +248,7 @@ pub struct RequestContext {
     /// `Store::prepare`.
     pub keeping: LeaseRetention,
     /// The stretch of the region's liveness that the lease belongs to, from which the request returns tokens:
-    /// see [`RateTerms::held_in`](quorate_pool::RateTerms::held_in).
+    /// see [`TokenLeaseOptions::held_in`](quorate_pool::TokenLeaseOptions::held_in).
     pub held_in: Option<Incarnation>,
     /// The reserve that was passed to `Store::prepare`.
     pub share: Share,

@@ -70,7 +70,7 @@ pub struct ActivePolicy {
     /// Whether the limit has a pool.
     pub pooled: bool,
     /// Whether this is the only region that serves callers. See
-    /// [`Cluster::has_one_holder`](quorate_pool::Cluster::has_one_holder).
+    /// [`Cluster::has_one_serving_region`](quorate_pool::Cluster::has_one_serving_region).
     pub is_sole: bool,
     /// The tokens in a full pool of one bucket.
     pub pool_capacity: Tokens,

@@ -20,7 +20,7 @@
 
 use super::offer::{LeaseEffect, max_min, note_demand};
 use crate::capacity::PoolCapacity;
-use crate::entry::{KEEPS_BALANCES, LIVENESS_LEASES, LeaseRequest, RegionId};
+use crate::entry::{LEVEL_REGION_BALANCES, LEVEL_LIVENESS_LEASES, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, RequestingRegion};
 use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, RecordExtension, RegionNeed};
 use quorate_bugs::{Bug, planted};
@@ -101,11 +101,11 @@ pub(crate) fn answer(
     let lacks = (wants.1 - request.level).max(shortfall);
     let more = share((ledger, capacity.scale), (request.region, left), lacks, shortfall, expects_spike);
     let record = ledger.record_mut(request.region)?;
-    let may_owe = capacity.feature_level >= KEEPS_BALANCES && sender.is_active;
+    let may_owe = capacity.feature_level >= LEVEL_REGION_BALANCES && sender.is_active;
     record.set_stated_balance(if may_owe { request.level } else { request.level.or_zero() });
     record.need = match capacity.feature_level {
-        KEEPS_BALANCES.. => RegionNeed::wanting(shortfall - more),
-        LIVENESS_LEASES.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
+        LEVEL_REGION_BALANCES.. => RegionNeed::wanting(shortfall - more),
+        LEVEL_LIVENESS_LEASES.. => RegionNeed::after_grant(shortfall - more, -request.level, more),
         _ if request.want < Tokens::ZERO => RegionNeed::owing(-request.want),
         _ => RegionNeed::wanting(shortfall - more),
     };
@@ -136,7 +136,7 @@ pub(crate) fn allot_standing(
 /// The tenure of a new allotment. It records the size of the region's reserve if the balance must follow
 /// changes of that size.
 fn tenure(capacity: &PoolCapacity<'_>, region: RegionId, has_reserve: bool) -> LeaseTenure {
-    let follows = has_reserve && capacity.has_layout() && capacity.feature_level >= KEEPS_BALANCES;
+    let follows = has_reserve && capacity.has_layout() && capacity.feature_level >= LEVEL_REGION_BALANCES;
     let reserve = CountedReserve::of(capacity.share_of(region).burst);
     LeaseTenure::Allotment(if follows { reserve } else { CountedReserve::NONE })
 }

@@ -8,7 +8,7 @@
 
 use super::offer::{Allocation, LeaseEffect, max_min, note_demand, write};
 use crate::capacity::PoolCapacity;
-use crate::entry::{EXPLAINS_SHORTAGES, LeaseRequest, RegionId};
+use crate::entry::{LEVEL_EXPLAINS_SHORTAGES, LeaseRequest, RegionId};
 use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -35,7 +35,7 @@ pub(crate) fn answer(
     };
     let record = ledger.record_mut(request.region)?;
     write(record, now, released.expires, &allocation);
-    if capacity.feature_level >= EXPLAINS_SHORTAGES && allocation.burst >= want {
+    if capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES && allocation.burst >= want {
         // The region returns spare permits on demand, so other regions must not count them as in use.
         record.need.meet(request.spares());
     }

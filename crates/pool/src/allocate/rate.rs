@@ -14,7 +14,7 @@ use super::{refunds, turns};
 use crate::capacity::PoolCapacity;
 use crate::demand_mix::{self, DemandMix, RegionDemand};
 use crate::entry::{
-    EXPLAINS_SHORTAGES, KEEPS_BALANCES, LeaseRequest, PAYS_DEBTS_IN_PARTS, RateRequest, RateTerms, RegionId,
+    LEVEL_EXPLAINS_SHORTAGES, LEVEL_REGION_BALANCES, LeaseRequest, LEVEL_PARTIAL_DEBT_GRANTS, RateRequest, TokenLeaseOptions, RegionId,
 };
 use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
@@ -34,10 +34,10 @@ const HEADROOM_PERCENT: i64 = 125;
 pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
-    (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, RateTerms, Option<&DemandMix>),
+    (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, TokenLeaseOptions, Option<&DemandMix>),
     (sender, incarnation): (RequestingRegion, Incarnation),
 ) -> Option<LeaseEffect> {
-    let RateTerms { keeping, booking, .. } = terms;
+    let TokenLeaseOptions { keeping, booking, .. } = terms;
     let is_sole = capacity.is_sole() && sender.is_active;
     let booking =
         booking.map(|booking| turns::deduplicate_booking(capacity, ledger, request.region, booking));
@@ -75,7 +75,7 @@ pub(crate) fn answer(
     let granted_before = granted(ledger);
     let mut regions = turns::serve(capacity, ledger, request.region).unwrap_or_else(|| {
         // The requester's record shows its debt only once the grant is known.
-        let is_debtor = debt.is_positive() && capacity.feature_level >= PAYS_DEBTS_IN_PARTS;
+        let is_debtor = debt.is_positive() && capacity.feature_level >= LEVEL_PARTIAL_DEBT_GRANTS;
         // If only one region serves, refill there makes up the rest of a request's cost, so a partial grant
         // helps.
         let regions_to_skip = regions_to_skip(ledger, (is_debtor || is_sole).then_some(request.region));
@@ -91,7 +91,7 @@ pub(crate) fn answer(
     }
     let record = ledger.record_mut(request.region)?;
     record.set_stated_balance((request.level + record.granted).min(record.burst).or_zero());
-    if capacity.feature_level < KEEPS_BALANCES {
+    if capacity.feature_level < LEVEL_REGION_BALANCES {
         record.need = RegionNeed::after_grant(record.need.wanted(), claims(*debt), record.granted);
     } else if claims(*debt) > record.granted {
         record.set_stated_balance(record.granted - *debt);
@@ -115,7 +115,7 @@ pub(crate) fn answer(
 /// their cost deducted.
 fn shortage(capacity: &PoolCapacity<'_>, request: &LeaseRequest, debt: Tokens) -> Shortage {
     let lacks = -request.level - capacity.share_of(request.region).burst;
-    if capacity.feature_level >= EXPLAINS_SHORTAGES && lacks > debt {
+    if capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES && lacks > debt {
         Shortage::Waits
     } else {
         Shortage::None
@@ -220,10 +220,10 @@ pub(super) fn lease(
     let (record, is_push) = (ledger.record_mut(region)?, region != requester);
     let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
     let is_awaited = is_push && record.need.wanted().min(tokens) > record.debt();
-    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= EXPLAINS_SHORTAGES {
+    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES {
         record.state.shortage = Shortage::Waits;
     }
-    let fills_reserve = is_awaited && capacity.feature_level >= EXPLAINS_SHORTAGES;
+    let fills_reserve = is_awaited && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES;
     let lacked_in_reserve = if fills_reserve { capacity.share_of(region).burst } else { Tokens::ZERO };
     grant(record, (rate, burst), tokens, lacked_in_reserve);
     record.push = record.push.saturating_add(is_push.into());

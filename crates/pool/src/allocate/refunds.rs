@@ -6,7 +6,7 @@
 //! room cannot exceed the limit.
 
 use crate::capacity::PoolCapacity;
-use crate::entry::{LeaseRequest, ORDERS_CORRECTIONS, REFUNDS_PAY_DEBTS, RegionId, SERVES_THROUGH_FAULTS};
+use crate::entry::{LeaseRequest, LEVEL_ORDERED_CORRECTIONS, LEVEL_REFUNDS_PAY_DEBTS, RegionId, LEVEL_ON_PARTITION};
 use crate::ledger::{Ledger, PendingCorrection, Released, RequestingRegion};
 use crate::query::views;
 use crate::record::LeaseRecord;
@@ -27,14 +27,14 @@ pub(super) fn due(
     released: Released,
 ) -> Tokens {
     let is_replaced =
-        sender.correction != PendingCorrection::None && capacity.feature_level >= ORDERS_CORRECTIONS;
+        sender.correction != PendingCorrection::None && capacity.feature_level >= LEVEL_ORDERED_CORRECTIONS;
     let own = if is_replaced { Tokens::ZERO } else { refund.or_zero() };
     own + if refunds_go_to_leases(capacity.feature_level) { released.kept } else { Tokens::ZERO }
 }
 
 /// Whether refunds that do not fit in the pool are granted to leases.
 pub(crate) fn refunds_go_to_leases(feature_level: u32) -> bool {
-    feature_level >= SERVES_THROUGH_FAULTS && !planted(Bug::RefundOnlyToPool)
+    feature_level >= LEVEL_ON_PARTITION && !planted(Bug::RefundOnlyToPool)
 }
 
 /// Adds as much of `refund` to the pool as fits. Returns the rest, which goes to the leases.
@@ -89,7 +89,7 @@ pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, record: &LeaseR
     if record.tied_incarnation().is_none() || ledger.at - record.requested_at >= GRANT_INSTALL_DEADLINE {
         return Tokens::ZERO;
     }
-    if capacity.feature_level < REFUNDS_PAY_DEBTS {
+    if capacity.feature_level < LEVEL_REFUNDS_PAY_DEBTS {
         return record.burst - views::spare_after(ledger, record, Tokens::ZERO);
     }
     record.burst - views::spare(ledger, record) + record.debt_at(ledger.at, capacity).0

@@ -10,7 +10,7 @@
 use super::offer::LeaseEffect;
 use super::rate::has_recent_request;
 use crate::capacity::PoolCapacity;
-use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
+use crate::entry::{LEVEL_COUNTS_CORRECTED_SLOTS, RegionId, SlotRequest};
 use crate::ledger::{Breach, Ledger, PendingCorrection, RequestingRegion};
 use crate::record::{LeaseRecord, LeaseTenure, Occupancy, RegionNeed};
 use quorate_bugs::{Bug, planted};
@@ -74,7 +74,7 @@ fn note_request(
     let reserve = if op.has_reserve { capacity.share_of(request.region).burst } else { Tokens::ZERO };
     // The store may not yet have occupied the slots that an operator's correction assigns to it.
     let lacks_correction = sender.correction != PendingCorrection::None
-        && capacity.feature_level >= COUNTS_CORRECTED_SLOTS
+        && capacity.feature_level >= LEVEL_COUNTS_CORRECTED_SLOTS
         && (reported.occupied_at(now) - reserve).or_zero() < before.above_reserve;
     let (forecast, has_reserve) =
         if lacks_correction { (before.forecast, before.has_reserve) } else { (reported, op.has_reserve) };

@@ -4,9 +4,9 @@
 
 use super::rate;
 use crate::capacity::PoolCapacity;
-use crate::entry::{BOOKS_ONCE, RegionId, TurnBooking};
+use crate::entry::{LEVEL_ONE_TURN_PER_REGION, RegionId, TurnBooking};
 use crate::ledger::Ledger;
-use crate::liveness::IncarnationFate;
+use crate::liveness::LeaseValidity;
 use crate::record::{LeaseRecord, Shortage};
 use quorate_quota::amount::{Micros, Tokens};
 
@@ -25,7 +25,7 @@ pub(super) fn deduplicate_booking(
     booking: TurnBooking,
 ) -> TurnBooking {
     let has_turn = booked(capacity, ledger).any(|record| record.region == region);
-    if has_turn && capacity.feature_level >= BOOKS_ONCE { TurnBooking::Same } else { booking }
+    if has_turn && capacity.feature_level >= LEVEL_ONE_TURN_PER_REGION { TurnBooking::Same } else { booking }
 }
 
 /// Books the region's turn behind all others. Call this after its record has been renewed.
@@ -98,6 +98,6 @@ pub(super) fn serve(
 
 fn is_live(capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
     record.tied_incarnation().is_some_and(|incarnation| {
-        capacity.liveness.fate(record.region, incarnation) == IncarnationFate::Live
+        capacity.liveness.fate(record.region, incarnation) == LeaseValidity::Live
     })
 }

@@ -7,12 +7,12 @@
 use crate::Pool;
 use crate::cluster::Cluster;
 use crate::entry::{
-    Ack, AddRegion, Applied, COUNTS_EXACTLY, ChangeNote, LIVENESS_LEASES, PolicyOutcome, RegionId,
-    RemoveRegion, SAFE_DEFAULTS, SETTLES_LAYOUTS_APART, SetPolicies,
+    Ack, AddRegion, Applied, LEVEL_EXACT_SINGLE_REGION, ChangeNote, LEVEL_LIVENESS_LEASES, PolicyOutcome, RegionId,
+    RemoveRegion, LEVEL_SAFE_DEFAULTS, LEVEL_PER_POLICY_SETTLING, SetPolicies,
 };
 use crate::limits::Limits;
 use crate::members::{MemberPhase, Members, REGIONS_MAX};
-use crate::policies::slot::KEEPS_UNSPENT;
+use crate::policies::slot::LEVEL_KEEPS_POOL_TOKENS;
 use crate::policies::{Policies, ReturningPolicy};
 use crate::{calendars, unpooled};
 use quorate_quota::amount::Micros;
@@ -38,7 +38,7 @@ impl Pool {
         }
         let cluster = Cluster { members, ..self.cluster.clone() };
         let mut policies = policies.to_vec();
-        unpooled::drop_pools(&mut policies, |_| !cluster.has_one_holder());
+        unpooled::drop_pools(&mut policies, |_| !cluster.has_one_serving_region());
         let Some(founded) = Policies::found(&policies, &cluster) else { return Some(PolicyOutcome::Refused) };
         self.cluster = cluster;
         self.limits.change(&self.cluster, |policies| *policies = founded);
@@ -93,9 +93,9 @@ impl Pool {
         };
         self.choose_pooling(&mut policies, returning);
         let is_sole = returning != ReturningPolicy::StartsEmpty
-            && self.cluster.has_one_holder()
+            && self.cluster.has_one_serving_region()
             && self.unsettled_restore().is_none();
-        let changed = self.count_moves(&mut policies, is_sole);
+        let changed = self.count_capacity_moves(&mut policies, is_sole);
         self.keep_starting_credits(&policies);
         self.note_former_policies(&policies);
         if returning == ReturningPolicy::Resumes && self.cluster.allots_quotas() {
@@ -103,7 +103,7 @@ impl Pool {
             self.ledgers.drop_policies(&mut self.limits, &replaced);
         }
         self.advance(|_| true);
-        if self.cluster.feature_level() >= KEEPS_UNSPENT {
+        if self.cluster.feature_level() >= LEVEL_KEEPS_POOL_TOKENS {
             // Evict refilled ledgers first: a change takes no tokens from a bucket that has no ledger.
             self.ledgers.evict_after = None;
             self.ledgers.evict(&mut self.limits, &self.cluster, usize::MAX);
@@ -122,9 +122,9 @@ impl Pool {
                 self.limits.given_back.start_counting(id, now.unwrap_or_default());
             }
         }
-        let heirs = self.limits.policies.heirs();
-        for (_, ledger) in self.ledgers.buckets.of_policies_mut(&|policy| heirs.contains_key(&policy)) {
-            ledger.policy = heirs.get(&ledger.policy).copied().unwrap_or(ledger.policy);
+        let successor_policy_ids = self.limits.policies.successor_policy_ids();
+        for (_, ledger) in self.ledgers.buckets.of_policies_mut(&|policy| successor_policy_ids.contains_key(&policy)) {
+            ledger.policy = successor_policy_ids.get(&ledger.policy).copied().unwrap_or(ledger.policy);
         }
         self.advance(|_| true); // Clips the levels to the new capacities.
         self.open_overdrawn_windows(|_| true);
@@ -136,10 +136,10 @@ impl Pool {
     pub(crate) fn declare_feature_level(&mut self, level: u32, applied: &mut Applied) {
         let before = self.cluster.feature_level();
         self.raise_feature_level(level);
-        if before < LIVENESS_LEASES && level >= LIVENESS_LEASES {
+        if before < LEVEL_LIVENESS_LEASES && level >= LEVEL_LIVENESS_LEASES {
             self.add_minimum_reserves(applied);
         }
-        if before < COUNTS_EXACTLY && level >= COUNTS_EXACTLY {
+        if before < LEVEL_EXACT_SINGLE_REGION && level >= LEVEL_EXACT_SINGLE_REGION {
             self.presume_unknown_permits();
         }
         if before < level {
@@ -163,7 +163,7 @@ impl Pool {
 
     /// Drops the removed quotas whose windows have ended.
     pub(super) fn drop_retired(&mut self) {
-        let Some((now, furthest)) = self.cluster.now().zip(self.cluster.furthest_time()) else { return };
+        let Some((now, furthest)) = self.cluster.now().zip(self.cluster.latest_region_time()) else { return };
         self.limits.caps.drop_ended_restores();
         let dropped = self.limits.retired.take_ended(&self.limits.policies, now, furthest);
         self.limits.policies.drop_slots(&dropped);
@@ -293,7 +293,7 @@ impl Pool {
         let policies = &self.limits.policies;
         // Except during a restore, a policy with per-customer limits gets a new revision whenever its layout
         // changes. So it can settle without waiting for other policies.
-        let is_apart = self.cluster.feature_level() >= SETTLES_LAYOUTS_APART;
+        let is_apart = self.cluster.feature_level() >= LEVEL_PER_POLICY_SETTLING;
         let is_settled = |id: u32| {
             let is_alone_settled =
                 || policies.slot(id).is_some_and(|slot| slot.is_sized() && slot.is_settled());
@@ -330,7 +330,7 @@ impl Pool {
             self.ledgers.drop_policies(&mut self.limits, &cleanup.dropped);
             self.limits.follow_reserves(match self.cluster.feature_level() {
                 1 => Some(self.cluster.now().unwrap_or_default()),
-                _ => self.cluster.furthest_time(),
+                _ => self.cluster.latest_region_time(),
             });
             self.settle_layouts();
             self.limits.schedules.decide(&self.limits.policies, &self.limits.late_regions, &self.cluster);
@@ -349,7 +349,7 @@ impl Pool {
                 // A region that is not presumed dead has acknowledged, which it does only after reporting all
                 // usage.
                 let is_alive = self.limits.policies.is_awaited(region);
-                if !is_alive || self.cluster.feature_level() < SAFE_DEFAULTS {
+                if !is_alive || self.cluster.feature_level() < LEVEL_SAFE_DEFAULTS {
                     self.lose_usage(region);
                 }
                 self.set_gap_end_times();

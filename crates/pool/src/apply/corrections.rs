@@ -23,7 +23,7 @@ use crate::allocate::allotments;
 use crate::capacity::{DivisionRule, PoolCapacity};
 use crate::corrections::Correction;
 use crate::entry::{
-    Applied, COUNTS_EXACTLY, KEEPS_BOOKS, ORDERS_CORRECTIONS, RECOVERS_LOSSES, RegionId, ResetBucket,
+    Applied, LEVEL_EXACT_SINGLE_REGION, LEVEL_USAGE_RECONCILIATION, LEVEL_ORDERED_CORRECTIONS, LEVEL_RECOVERS_LOST_TOKENS, RegionId, ResetBucket,
     ResetRefusal, SetBucket, TakeReset,
 };
 use crate::ledger::Ledger;
@@ -39,7 +39,7 @@ impl Pool {
     #[must_use]
     pub fn is_granted_after_correction(&self, bucket: BucketId, region: RegionId) -> bool {
         // Below this feature level, the order of operations within one entry is unknown.
-        let may_share_entry = self.cluster.feature_level() >= ORDERS_CORRECTIONS;
+        let may_share_entry = self.cluster.feature_level() >= LEVEL_ORDERED_CORRECTIONS;
         self.reset(&bucket).zip(self.lease(bucket, region)).is_some_and(|(reset, record)| {
             record.requested_at > reset.at || may_share_entry && record.requested_at == reset.at
         })
@@ -88,7 +88,7 @@ impl Pool {
                 vec![Tokens::ZERO; regions.len()]
             }
             None if pooled => {
-                let settled = own.filter(|_| self.cluster.feature_level() >= COUNTS_EXACTLY);
+                let settled = own.filter(|_| self.cluster.feature_level() >= LEVEL_EXACT_SINGLE_REGION);
                 self.set_token_bucket(reset, wanted, &regions, settled.as_ref())?
             }
             _ => {
@@ -143,10 +143,10 @@ impl Pool {
         let unspent = holders.iter().map(|holder| holder.unspent(ledger) - holder.overdraft);
         let left = ledger.level.tokens + gain + unspent.sum();
         self.limits.corrections.add(bucket, wanted - left);
-        if self.cluster.feature_level() >= RECOVERS_LOSSES {
+        if self.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS {
             self.ledgers.lost.add_accounted_for(bucket, self.withheld_of(policy, bucket));
         }
-        if self.cluster.feature_level() >= KEEPS_BOOKS {
+        if self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION {
             self.book_correction(policy, bucket);
             self.give_back_to_corrected_bucket(policy, bucket);
         }
@@ -172,7 +172,7 @@ impl Pool {
         let spent = set.spent.iter().find(|(of, since, _)| (*of, *since) == (region, epoch));
         let reported = self.cluster.dataset_first_epoch(region).zip(spent.map(|(.., spent)| spent.or_zero()));
         // Prepaid credit has its overdraft again after a loss.
-        let has_lost_overdraft = capacity.feature_level >= RECOVERS_LOSSES
+        let has_lost_overdraft = capacity.feature_level >= LEVEL_RECOVERS_LOST_TOKENS
             && !self.cluster.has_reserve(region, start)
             && capacity.slot.policy().is_some_and(|policy| !policy.is_prepaid());
         let overdraft = if has_lost_overdraft { Tokens::ZERO } else { share.overdraft };
@@ -197,7 +197,7 @@ impl Pool {
         let (capacity, ledger) = self.ledger_to_correct(reset, None)?;
         // Each region clears its own debt when it sets its bucket.
         ledger.clear_debts();
-        if capacity.feature_level >= ORDERS_CORRECTIONS {
+        if capacity.feature_level >= LEVEL_ORDERED_CORRECTIONS {
             // Backdate requests earlier in this entry, so that none counts as made after the correction.
             let before = ledger.at - Micros(1);
             ledger

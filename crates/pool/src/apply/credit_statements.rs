@@ -3,7 +3,7 @@
 
 use crate::Pool;
 use crate::credit_statements::{CreditStatements, CreditTotals, TopUpAmount};
-use crate::entry::HOLDS_ESTIMATES;
+use crate::entry::LEVEL_OPEN_ESTIMATES;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Period;
@@ -35,7 +35,7 @@ impl Pool {
         bucket: BucketId,
         payment: Option<TopUpAmount>,
     ) {
-        let is_kept = has_statements(policy) && self.cluster.feature_level() >= HOLDS_ESTIMATES;
+        let is_kept = has_statements(policy) && self.cluster.feature_level() >= LEVEL_OPEN_ESTIMATES;
         let Some(now) = self.cluster.now().filter(|_| is_kept) else { return };
         let credit = self.expiries.get(bucket);
         let expired = credit.map_or(0, |credit| credit.expired());
@@ -93,7 +93,7 @@ impl Pool {
     /// starting credit.
     pub(super) fn walk_statements(&mut self) {
         let (statements, version) = (&mut self.credit_statements, self.limits.policies.version());
-        if self.cluster.feature_level() < HOLDS_ESTIMATES || self.cluster.now().is_none() {
+        if self.cluster.feature_level() < LEVEL_OPEN_ESTIMATES || self.cluster.now().is_none() {
             return;
         }
         if statements.walk.is_none() && std::mem::replace(&mut statements.version, version) != version {

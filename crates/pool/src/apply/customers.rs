@@ -8,13 +8,13 @@ use crate::Pool;
 use crate::credit_statements::TopUpAmount;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, OVERRIDES_MAX};
 use crate::entry::{
-    Applied, ChangeNote, CustomerChange, CustomerRefusal, KEEPS_ROOM, PolicyOutcome, Resize, SAFE_DEFAULTS,
+    Applied, ChangeNote, CustomerChange, CustomerRefusal, LEVEL_ROOM_FOR_CUSTOMERS, PolicyOutcome, Resize, LEVEL_SAFE_DEFAULTS,
     SetCustomers, TopUp, TopUpKind, UsageReport,
 };
 use crate::gaps::{GapCause, GapEnd};
-use crate::histories::HistoryChange;
+use crate::histories::CustomerHistoryEvent;
 use crate::resets::RESET_TEXT_MAX;
-use crate::usage::{NO_LIMIT, RowOwner, UsageRoom};
+use crate::usage::{NO_LIMIT, RowOwner, UsageEvictionState};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{
@@ -72,7 +72,7 @@ impl Pool {
             };
             let entries = made.iter().flat_map(|(edit, events)| {
                 let id = CustomerId::of(&edit.change.name);
-                events.iter().map(move |event| (id, HistoryChange::Made(event.clone())))
+                events.iter().map(move |event| (id, CustomerHistoryEvent::Made(event.clone())))
             });
             self.add_to_histories(entries, &first.note);
             let count = made.len().try_into().unwrap_or(u64::MAX);
@@ -191,9 +191,9 @@ impl Pool {
         if next.terms.is_none() {
             self.forget_registration_time(id);
         } else if !self.customers().knows(id) && self.usage.rows(Some(id), None).next().is_none() {
-            self.gaps.note_newcomer(id, now);
+            self.gaps.note_new_customer(id, now);
         }
-        if self.cluster.feature_level() >= SAFE_DEFAULTS {
+        if self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS {
             let of_restart = self.anchor_of_restart(id).filter(|anchor| next.anchor() == Some(*anchor));
             self.note_restart_anchor(id, of_restart);
         }
@@ -209,7 +209,7 @@ impl Pool {
     /// Forgets when a removed customer was registered, unless it still has usage rows. Those need the time,
     /// to tell whether a period of lost usage can affect them.
     fn forget_registration_time(&mut self, id: CustomerId) {
-        if self.cluster.feature_level() < SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
+        if self.cluster.feature_level() < LEVEL_SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
             self.gaps.forget_customer(id);
         }
     }
@@ -234,7 +234,7 @@ impl Pool {
             .filter(|_| top_up.id.len().max(top_up.customer.len()) <= RESET_TEXT_MAX)
             .ok_or(CustomerRefusal::Invalid)?;
         let change = top_up_event(&policy, (top_up, direction), expires);
-        if self.limits.customers.has_added(top_up, direction)? {
+        if self.limits.customers.has_applied_top_up(top_up, direction)? {
             return Ok(self.record_duplicate_change(&top_up.customer, change, &top_up.note));
         }
         let customer_map = self.limits.customers.customer_map();
@@ -320,9 +320,9 @@ impl Pool {
             }
             None => RowOwner::STRANGER,
         };
-        let room = match self.cluster.feature_level() >= KEEPS_ROOM {
-            true => UsageRoom::new(rows_max, &owner_of),
-            false => UsageRoom::for_all_alike(),
+        let room = match self.cluster.feature_level() >= LEVEL_ROOM_FOR_CUSTOMERS {
+            true => UsageEvictionState::new(rows_max, &owner_of),
+            false => UsageEvictionState::without_owner_priority(),
         };
         self.usage.add(&report, dataset_id, now, room, |policy, bucket| {
             quota_of(customer_map, counted.get(policy)?, bucket)
@@ -349,7 +349,7 @@ impl Pool {
                 self.former_terms.forget_row(bucket);
                 let id = CustomerId::in_bucket(bucket);
                 let is_removed = self.customers().get(id).is_none_or(|known| known.terms.is_none());
-                if is_removed && self.cluster.feature_level() >= SAFE_DEFAULTS {
+                if is_removed && self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS {
                     self.forget_registration_time(id);
                 }
             }

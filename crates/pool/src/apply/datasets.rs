@@ -5,7 +5,7 @@
 //! *epoch* rises whenever its daemon or store has lost its state.
 
 use crate::Pool;
-use crate::entry::{DescribeDataset, EXPLAINS_SHORTAGES, KEEPS_BALANCES, KEEPS_BOOKS, NameDataset, RegionId};
+use crate::entry::{DescribeDataset, LEVEL_EXPLAINS_SHORTAGES, LEVEL_REGION_BALANCES, LEVEL_USAGE_RECONCILIATION, NameDataset, RegionId};
 use crate::gaps::{GapCause, GapEnd};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
@@ -26,7 +26,7 @@ impl Pool {
                 self.set_gap_end_times();
             }
             self.note_unknown_permits();
-            if self.cluster.feature_level() >= KEEPS_BALANCES {
+            if self.cluster.feature_level() >= LEVEL_REGION_BALANCES {
                 self.ledgers.lose_allotments((&self.limits, &self.cluster), name.region);
                 self.schedule_next_step();
             }
@@ -43,7 +43,7 @@ impl Pool {
             self.end_lost_permits(op.region, since, last);
             // Only in the dataset's first epoch: after that, the former leases may include some on the
             // present data.
-            if self.cluster.feature_level() >= KEEPS_BOOKS && self.epoch(op.region).0 == since {
+            if self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION && self.epoch(op.region).0 == since {
                 self.cluster.liveness.end_former_leases(op.region, last);
             }
             self.end_former_runs(op.region, last);
@@ -57,12 +57,12 @@ impl Pool {
         self.cluster.liveness.end_former_runs(region, last);
         let end = self.cluster.liveness.former_until(region);
         // From this feature level on, only ledgers of sliding limits need to be told of the new end.
-        let is_followed = self.cluster.feature_level() >= KEEPS_BOOKS
+        let is_followed = self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION
             && !self.limits.policies.iter().any(|(id, ..)| self.leases_slots(id));
         if end == before || is_followed {
             return;
         }
-        let has_markers = self.cluster.feature_level() >= EXPLAINS_SHORTAGES;
+        let has_markers = self.cluster.feature_level() >= LEVEL_EXPLAINS_SHORTAGES;
         // Ledgers that were brought up to date meanwhile have stored the later end. Leases of permits keep
         // theirs.
         let may_keep =

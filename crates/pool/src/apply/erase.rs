@@ -66,7 +66,7 @@ impl Pool {
         self.scheduled.erase(customer);
         self.former_terms.erase(customer);
         self.gaps.forget_customer(customer);
-        let resets = self.trail.erase_resets(|reset| names.in_text(reset.bucket, &reset.values));
+        let resets = self.trail.erase_resets(|reset| names.matches_values_text(reset.bucket, &reset.values));
         self.ledgers.resets.erase_notes(|of| resets.contains(&of) || CustomerId::in_bucket(of) == customer);
         self.erase_pauses(names);
     }
@@ -113,7 +113,7 @@ impl Pool {
         let usage = |report: &UsageReport| {
             let (names, mut report) = (self.erasures.due_in(report.region)?, report.clone());
             for (_, counts) in &mut report.periods {
-                counts.retain(|count| !names.in_values(count.bucket, &count.values));
+                counts.retain(|count| !names.matches_bucket_values(count.bucket, &count.values));
             }
             Some(Box::new(report))
         };
@@ -122,12 +122,12 @@ impl Pool {
             Op::ReportAdvances(report) => {
                 let (names, mut report) =
                     (self.erasures.due_in(report.region)?, AdvanceReport::clone(report));
-                report.counts.retain(|(label, _)| !names.in_values(label.credit.bucket, &label.values));
+                report.counts.retain(|(label, _)| !names.matches_bucket_values(label.credit.bucket, &label.values));
                 Op::ReportAdvances(Box::new(report))
             }
             Op::ReportEstimates(report) => {
                 let (names, mut report) = (self.erasures.due_in(report.region)?, report.clone());
-                report.opened.retain(|(_, estimate)| !names.in_estimate(estimate));
+                report.opened.retain(|(_, estimate)| !names.matches_estimate(estimate));
                 Op::ReportEstimates(report)
             }
             // A pause does not say which region sent it, and its sender repeats it until the pool has it. So
@@ -136,7 +136,7 @@ impl Pool {
                 let due = self.cluster.holders().filter_map(|member| self.erasures.due_in(member.id));
                 let due = Vec::from_iter(due);
                 let nameless = |(bucket, pause): &(BucketId, Pause)| {
-                    let is_erased = due.iter().any(|names| names.in_text(*bucket, &pause.values));
+                    let is_erased = due.iter().any(|names| names.matches_values_text(*bucket, &pause.values));
                     let values = if is_erased { Arc::default() } else { Arc::clone(&pause.values) };
                     (*bucket, Pause { values, ..pause.clone() })
                 };

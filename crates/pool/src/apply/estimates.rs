@@ -200,7 +200,7 @@ impl Pool {
         let has_row = |bucket: BucketId| rows.binary_search(&bucket).is_ok();
         let is_erased = |estimate: &OpenEstimate| {
             let mut payers = estimate.costs.iter().flat_map(EstimatedCost::payers);
-            names.in_estimate(estimate) || payers.any(|payer| has_row(payer.to.payer.bucket))
+            names.matches_estimate(estimate) || payers.any(|payer| has_row(payer.to.payer.bucket))
         };
         for known in self.estimates.erase(is_erased).iter().filter(|known| known.is_open()) {
             self.release(known);

@@ -7,7 +7,7 @@
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
-use crate::dated::{DatedCredit, ExpiryStage};
+use crate::dated::{ExpiringCredit, ExpiryStage};
 use crate::entry::{Applied, ChangeNote, Counted, CustomerRefusal, RegionId, TopUp, TopUpKind};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -34,7 +34,7 @@ impl Pool {
         now: Micros,
     ) -> Result<(), CustomerRefusal> {
         let credit = self.expiries.get(bucket);
-        let valid = credit.into_iter().flat_map(DatedCredit::valid);
+        let valid = credit.into_iter().flat_map(ExpiringCredit::valid);
         let of_date = valid.filter(|part| expires.is_none_or(|expires| expires == part.expires));
         let dated = of_date.map(|part| part.amount.unsigned_abs()).fold(0, u64::saturating_add);
         let undated = self.customers().adjustment(bucket).added.saturating_sub(dated);
@@ -69,7 +69,7 @@ impl Pool {
         let amount = i64::try_from(top_up.amount).unwrap_or(i64::MAX);
         if let Some(expires) = expires {
             let mut credit = self.credit_after_usage(bucket, None).unwrap_or_else(|| {
-                let mut credit = DatedCredit::new(top_up.policy);
+                let mut credit = ExpiringCredit::new(top_up.policy);
                 credit.apply_usage(self.credit_used(bucket).unwrap_or(0), now);
                 credit
             });
@@ -90,7 +90,7 @@ impl Pool {
         region: Option<RegionId>,
         applied: &mut Applied,
     ) {
-        if !self.expiries.is_idle() && self.expiries.get(bucket).is_some_and(DatedCredit::is_open) {
+        if !self.expiries.is_idle() && self.expiries.get(bucket).is_some_and(ExpiringCredit::is_open) {
             let credit_after_usage = self.credit_after_usage(bucket, region);
             applied.acknowledged |=
                 credit_after_usage.is_some_and(|credit| self.store_credit(bucket, credit));
@@ -177,7 +177,7 @@ impl Pool {
 
     /// Applies `change` to the `bucket`'s expiring credit and stores the result. `change` also gets the
     /// balance's [total had nothing expired](Self::size_without_expiries).
-    fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut DatedCredit, Option<i64>)) {
+    fn change_credit(&mut self, bucket: BucketId, change: impl FnOnce(&mut ExpiringCredit, Option<i64>)) {
         let Some(mut credit) = self.credit_after_usage(bucket, None) else { return };
         let size = self.size_without_expiries(bucket);
         change(&mut credit, size);
@@ -186,10 +186,10 @@ impl Pool {
 
     /// Stores the `bucket`'s dated `credit`, and adjusts its top-ups by what has expired. Returns whether the
     /// top-ups changed.
-    fn store_credit(&mut self, bucket: BucketId, mut credit: DatedCredit) -> bool {
+    fn store_credit(&mut self, bucket: BucketId, mut credit: ExpiringCredit) -> bool {
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         let returned =
-            self.expiries.get(bucket).map_or(0, DatedCredit::expired).saturating_sub(credit.expired());
+            self.expiries.get(bucket).map_or(0, ExpiringCredit::expired).saturating_sub(credit.expired());
         let policy = self.limits.policies.policy(credit.policy).filter(|policy| policy.is_prepaid()).cloned();
         self.expiries.put(bucket, credit);
         let Some((policy, now)) = policy.zip(self.cluster.now()).filter(|_| returned != 0) else {
@@ -209,6 +209,6 @@ impl Pool {
     }
 }
 
-fn set_stage(credit: &mut DatedCredit, date: Micros, stage: ExpiryStage) {
+fn set_stage(credit: &mut ExpiringCredit, date: Micros, stage: ExpiryStage) {
     credit.part_mut(date).into_iter().for_each(|part| part.stage = stage);
 }

@@ -2,7 +2,7 @@
 //! learn more. A gap *marks* the usage rows that it may affect as possibly too low.
 
 use crate::Pool;
-use crate::entry::{COUNTS_EXACTLY, GapReport, RegionId, ReplicaFate, SAFE_DEFAULTS, UsageReport};
+use crate::entry::{LEVEL_EXACT_SINGLE_REGION, GapReport, RegionId, ReplicaUsageOutcome, LEVEL_SAFE_DEFAULTS, UsageReport};
 use crate::gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapEnd, GapPolicies, UsageLocation};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
@@ -26,9 +26,9 @@ impl Pool {
     /// Adds a gap that starts at the time up to which the region has reported all usage.
     pub(super) fn add_gap(&mut self, region: RegionId, cause: GapCause, end: GapEnd) {
         let Some(member) = self.cluster.members.get(region).filter(|member| !member.witness) else { return };
-        if self.cluster.feature_level() < COUNTS_EXACTLY {
+        if self.cluster.feature_level() < LEVEL_EXACT_SINGLE_REGION {
             if self.policies_with_usage_in(UsageLocation::Store).next().is_some() {
-                let now = self.cluster.furthest_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
+                let now = self.cluster.latest_region_time().or(self.cluster.now()).unwrap_or(WALL_MAX);
                 self.usage.lose(region, &member.name, now);
             }
             return;
@@ -39,7 +39,7 @@ impl Pool {
             self.usage.complete_until(region),
         );
         let named: BTreeSet<Arc<str>> =
-            self.policies_with_usage_in(place).chain(self.gaps.formerly_in(place, start)).cloned().collect();
+            self.policies_with_usage_in(place).chain(self.gaps.policies_formerly_counted_in(place, start)).cloned().collect();
         if named.is_empty() {
             return;
         }
@@ -64,7 +64,7 @@ impl Pool {
     /// Remembers the policies that count usage now but not in `next`, since a gap found later may reach back
     /// to when they did. Call this before `next` comes into force.
     pub(super) fn note_former_policies(&mut self, next: &[Policy]) {
-        if self.cluster.feature_level() < COUNTS_EXACTLY {
+        if self.cluster.feature_level() < LEVEL_EXACT_SINGLE_REGION {
             return;
         }
         let present = self.limits.policies.iter().map(|(_, policy, _)| policy);
@@ -73,13 +73,13 @@ impl Pool {
         for policy in Vec::from_iter(next.iter().filter(switches)) {
             self.note_uncounted(policy);
         }
-        let now = self.cluster.furthest_time().unwrap_or(WALL_MAX);
+        let now = self.cluster.latest_region_time().unwrap_or(WALL_MAX);
         for place in [UsageLocation::Store, UsageLocation::Backlog] {
             let staying = next.iter().filter(|policy| place.is_used_by(policy));
             let staying: BTreeSet<&str> = staying.map(|policy| &*policy.name).collect();
             let leaving = self.policies_with_usage_in(place).filter(|name| !staying.contains(&***name));
             for name in leaving.cloned().collect::<Vec<_>>() {
-                self.gaps.note_former((name, place), now, self.usage.final_until());
+                self.gaps.note_usage_counting_stopped((name, place), now, self.usage.final_until());
             }
         }
     }
@@ -92,7 +92,7 @@ impl Pool {
             None => Some(noted_at),
             Some(_) => self.gaps.counted_until(&next.name).map(|until| until.min(noted_at)),
         };
-        let is_first_marked = self.cluster.feature_level() >= SAFE_DEFAULTS && next.period().is_some();
+        let is_first_marked = self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS && next.period().is_some();
         let Some(start) = start.or(is_first_marked.then_some(noted_at)) else { return };
         for member in self.cluster.holders() {
             self.gaps.add(Gap {
@@ -118,12 +118,12 @@ impl Pool {
         for (entry, fate) in &report.replicas {
             let cause = GapCause::Replica(*entry);
             match fate {
-                ReplicaFate::Silent => self.add_gap(report.region, cause, GapEnd::Unknown),
-                ReplicaFate::Ended => {
+                ReplicaUsageOutcome::Silent => self.add_gap(report.region, cause, GapEnd::Unknown),
+                ReplicaUsageOutcome::Ended => {
                     self.add_gap(report.region, cause, GapEnd::Soon);
-                    self.gaps.end_open(&member.name, Some(cause));
+                    self.gaps.end_open_gaps(&member.name, Some(cause));
                 }
-                ReplicaFate::Delivered => self.gaps.narrow(&member.name, cause, &[]),
+                ReplicaUsageOutcome::Delivered => self.gaps.narrow(&member.name, cause, &[]),
             }
         }
         if let Some((dataset_id, doubted)) = &report.recovered {
@@ -134,13 +134,13 @@ impl Pool {
 
     /// Ends the region's open gaps: the operator vouches that its silent replicas have stopped.
     pub(super) fn end_gaps(&mut self, region: &str) {
-        self.gaps.end_open(region, None);
+        self.gaps.end_open_gaps(region, None);
         self.set_gap_end_times();
     }
 
     /// Sets the end of the gaps that were waiting for a reliable cluster time, if there is one now.
     pub(crate) fn set_gap_end_times(&mut self) {
-        if let Some(now) = self.cluster.furthest_time() {
+        if let Some(now) = self.cluster.latest_region_time() {
             self.gaps.set_end_times(now);
         }
     }
@@ -148,7 +148,7 @@ impl Pool {
     /// Adds gaps for the report's counts that come too late: their windows are final, so the usage table is
     /// about to refuse them.
     pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
-        let is_noted = self.cluster.feature_level() >= COUNTS_EXACTLY && self.usage.is_newer(report);
+        let is_noted = self.cluster.feature_level() >= LEVEL_EXACT_SINGLE_REGION && self.usage.is_newer(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };
         let final_until = self.usage.final_until();
         for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {

@@ -4,8 +4,8 @@
 use super::customers::quota_of;
 use crate::Pool;
 use crate::customers::CustomerEventKind;
-use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, SAFE_DEFAULTS, SetBucket};
-use crate::histories::{Corrected, HistoryChange};
+use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, LEVEL_SAFE_DEFAULTS, SetBucket};
+use crate::histories::{Corrected, CustomerHistoryEvent};
 use crate::usage::{REPAID, RowOwner};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -18,15 +18,15 @@ impl Pool {
     /// first call copies the trail's events into the histories.
     pub(super) fn add_to_histories(
         &mut self,
-        changes: impl IntoIterator<Item = (CustomerId, HistoryChange)>,
+        changes: impl IntoIterator<Item = (CustomerId, CustomerHistoryEvent)>,
         note: &ChangeNote,
     ) {
-        if self.cluster.feature_level() < SAFE_DEFAULTS {
+        if self.cluster.feature_level() < LEVEL_SAFE_DEFAULTS {
             return;
         }
         if !self.histories.has_begun() {
             for event in Vec::from_iter(self.limits.customers.events()).into_iter().rev() {
-                let made = (CustomerId::of(&event.customer), HistoryChange::Made(event.change.clone()));
+                let made = (CustomerId::of(&event.customer), CustomerHistoryEvent::Made(event.change.clone()));
                 self.histories.add([made], &event.note);
             }
         }
@@ -35,14 +35,14 @@ impl Pool {
 
     /// Adds a top-up or restart to the customer's history and to the audit trail.
     pub(super) fn record_change(&mut self, name: &str, change: CustomerEventKind, note: &ChangeNote) {
-        self.add_to_histories([(CustomerId::of(name), HistoryChange::Made(change.clone()))], note);
+        self.add_to_histories([(CustomerId::of(name), CustomerHistoryEvent::Made(change.clone()))], note);
         self.limits.customers.record(name, 1, change, note);
     }
 
     /// Notes the `anchor`, the time from which the customer's windows count, if a restart has set it. `None`
     /// clears the note.
     pub(super) fn note_restart_anchor(&mut self, customer: CustomerId, anchor: Option<Micros>) {
-        match anchor.filter(|_| self.cluster.feature_level() >= SAFE_DEFAULTS) {
+        match anchor.filter(|_| self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS) {
             Some(anchor) => self.histories.restart_anchors.insert_cow(customer, anchor),
             None => self.histories.restart_anchors.remove_cow(&customer),
         };
@@ -59,9 +59,9 @@ impl Pool {
         let (id, revision) = (CustomerId::of(name), self.customers().revision());
         // A late retry must not bring an erased name's notes back.
         if self.customers().knows(id) || self.histories.of(id).next().is_some() {
-            self.add_to_histories([(id, HistoryChange::Repeated(Box::new(change)))], note);
+            self.add_to_histories([(id, CustomerHistoryEvent::Repeated(Box::new(change)))], note);
         }
-        match self.cluster.feature_level() >= SAFE_DEFAULTS {
+        match self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS {
             true => PolicyOutcome::Repeated(revision),
             false => PolicyOutcome::Customers(Ok(revision)),
         }
@@ -74,7 +74,7 @@ impl Pool {
         if has_customers && reset.bucket != BucketId::default() {
             let (policy, values) =
                 (crate::audit_trail::cut(&reset.policy), crate::audit_trail::cut(&reset.values));
-            let change = HistoryChange::Corrected(Box::new(Corrected { policy, values, left: reset.left }));
+            let change = CustomerHistoryEvent::Corrected(Box::new(Corrected { policy, values, left: reset.left }));
             self.add_to_histories([(CustomerId::in_bucket(reset.bucket), change)], &reset.note);
         }
     }
@@ -95,7 +95,7 @@ impl Pool {
     pub(super) fn note_split_correction(&mut self, set: &SetBucket) -> Option<()> {
         let (id, bucket) = (set.reset.policy, set.reset.bucket);
         let policy = self.limits.policies.policy(id).filter(|policy| policy.mode == Mode::Split)?;
-        (self.cluster.feature_level() >= SAFE_DEFAULTS && policy.keeps_usage.is_some()).then_some(())?;
+        (self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS && policy.keeps_usage.is_some()).then_some(())?;
         let window = self.limits.open_window(&self.cluster, id, bucket, set.start).ok()??;
         let (whole, scale) = (self.quota_size(policy, bucket), policy.scale);
         let wanted = set.left.map_or(whole, |left| left.or_zero().min(whole));

@@ -8,8 +8,8 @@ use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::DemandMix;
 use crate::entry::{
-    Applied, KEEPS_BOOKS, LeaseRequest, ORDERS_CORRECTIONS, RateRequest, RateTerms, RenewLiveness,
-    SERVES_THROUGH_FAULTS, SlotRequest, WindowLeaseRequest,
+    Applied, LEVEL_USAGE_RECONCILIATION, LeaseRequest, LEVEL_ORDERED_CORRECTIONS, RateRequest, TokenLeaseOptions, RenewLiveness,
+    LEVEL_ON_PARTITION, SlotRequest, WindowLeaseRequest,
 };
 use crate::ledger::{Ledger, PendingCorrection, RequestingRegion};
 use crate::legacy::timed;
@@ -32,10 +32,10 @@ impl Pool {
             && self.cluster.datasets.first_epoch_with_data(renewal.region, epoch).is_some()
         {
             self.cluster.liveness.renew(renewal, epoch, self.cluster.raft_time);
-            if self.cluster.feature_level() >= SERVES_THROUGH_FAULTS {
+            if self.cluster.feature_level() >= LEVEL_ON_PARTITION {
                 self.cluster.liveness.extend_run(renewal.region);
             }
-            if self.cluster.feature_level() >= KEEPS_BOOKS {
+            if self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION {
                 let holders = self.cluster.members.holders().map(|member| member.id);
                 let renewed = (renewal.region, renewal.length);
                 self.cluster.liveness.presence.note_renewal(renewed, holders, self.cluster.raft_time);
@@ -55,7 +55,7 @@ impl Pool {
     pub(crate) fn request_rate(
         &mut self,
         op: &RateRequest,
-        (terms, mix): (RateTerms, Option<&DemandMix>),
+        (terms, mix): (TokenLeaseOptions, Option<&DemandMix>),
         applied: &mut Applied,
     ) {
         let LeaseRequest { region, epoch, policy, bucket, .. } = op.request;
@@ -220,7 +220,7 @@ impl Pool {
         if reset.is_none_or(|reset| reset.pending_for(region).is_none()) {
             return PendingCorrection::None;
         }
-        let is_later = self.cluster.feature_level() >= ORDERS_CORRECTIONS
+        let is_later = self.cluster.feature_level() >= LEVEL_ORDERED_CORRECTIONS
             && self.is_granted_after_correction(bucket, region);
         if is_later { PendingCorrection::BeforeGrant } else { PendingCorrection::AfterGrant }
     }

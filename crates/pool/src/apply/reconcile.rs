@@ -8,7 +8,7 @@
 use crate::Pool;
 use crate::allocate::allotments;
 use crate::books::WindowAccount;
-use crate::entry::{Applied, Reconcile, Reconciled};
+use crate::entry::{Applied, Reconcile, BucketToReconcile};
 use crate::gaps::GapCause;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Tokens;
@@ -19,7 +19,7 @@ impl Pool {
     pub(super) fn reconcile(&mut self, op: &Reconcile, applied: &mut Applied) {
         let is_live = self.cluster.live_dataset_id(op.region) == Some(op.dataset_id);
         let mut may_reconcile = BTreeMap::new();
-        for &Reconciled { policy, bucket, drift, former_drift } in &op.buckets {
+        for &BucketToReconcile { policy, bucket, drift, former_drift } in &op.buckets {
             let Some(found) = self.statement(policy, bucket) else { continue };
             let mut tokens = Tokens::ZERO;
             // A drift applies even if usage has a gap, because the store's own count proves it.

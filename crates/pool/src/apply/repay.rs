@@ -13,7 +13,7 @@
 use super::customers::quota_of;
 use super::subscriptions::cut_short;
 use crate::Pool;
-use crate::advances::{Repayment, WindowFill};
+use crate::advances::{Repayment, QuotaWindowSpending};
 use crate::books::WindowAccount;
 use crate::entry::{AdvanceReport, Applied, Op, RegionId};
 use crate::usage::{REPAID, RowOwner, UsageSource};
@@ -153,7 +153,7 @@ impl Pool {
             let (fill, others) = (self.window_fill(quota), self.advances.concerning(quota.payer.bucket));
             let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
             let is_open = quota.window.end > complete;
-            WindowFill { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
+            QuotaWindowSpending { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
         };
         let due = advance.due(&Vec::from_iter(label.quotas.iter().map(fill)), i64::MAX);
         let open = Vec::from_iter(label.quotas.iter().map(|quota| quota.window.end > complete));
@@ -176,7 +176,7 @@ impl Pool {
         let (_, credit) =
             self.policy_named(&label.credit.policy).filter(|(_, credit)| credit.is_prepaid())?;
         let endless = credit.window_at(label.window().start)?;
-        self.advances.note_repaid(id, repayment);
+        self.advances.record_repayment(id, repayment);
         let charged = if planted(Bug::OneQuotaRepays) { 1 } else { usize::MAX };
         label.quotas.iter().take(charged).for_each(|quota| self.charge_quota(&label, quota, tokens, applied));
         let returned = if planted(Bug::RepaymentLost) { 0 } else { tokens };

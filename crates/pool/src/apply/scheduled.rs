@@ -64,7 +64,7 @@ impl Pool {
         let is_changed = before != change.terms.as_ref();
         let events = self.replace_scheduled(id, next, note);
         if is_changed || !events.is_empty() {
-            self.scheduled.forget_early(id);
+            self.scheduled.forget_early_changes(id);
         }
         events
     }
@@ -73,7 +73,7 @@ impl Pool {
     /// time and begun a new one.
     pub(super) fn reschedule_after_restart(&mut self, name: &str, at: Micros, note: &ChangeNote) {
         let id = CustomerId::of(name);
-        self.scheduled.forget_early(id);
+        self.scheduled.forget_early_changes(id);
         let Some(mut next) = self.scheduled.of(id).map(|known| known.scheduled.clone()) else { return };
         next.overrule(&[Setting::Anchor(Some(at))]);
         next.end_period(at);
@@ -104,7 +104,7 @@ impl Pool {
         let Some(now) = self.cluster.caught_up_time() else { return };
         let certain = self.set_backs.trusted_time(now, self.cluster.raft_time);
         if certain == now {
-            self.scheduled.take_early();
+            self.scheduled.take_early_changes();
         }
         let due = Vec::from_iter(self.scheduled.due_by(now).take(STEP));
         let edits = due.into_iter().filter_map(|(due, id)| self.take_due(id, due, certain < due));
@@ -118,9 +118,9 @@ impl Pool {
         let customer = self.customers().get(id)?;
         let (name, mut terms) = (customer.name.to_string(), customer.terms.clone()?);
         if is_in_doubt {
-            self.scheduled.note_early(id, &terms, due);
+            self.scheduled.save_before_early_change(id, &terms, due);
         } else {
-            self.scheduled.forget_early(id);
+            self.scheduled.forget_early_changes(id);
         }
         let mut next = known.scheduled.clone();
         let mut made = next.step(&mut terms, due)?;
@@ -146,7 +146,7 @@ impl Pool {
         let note = Arc::new(crate::audit_trail::bounded(&ChangeNote { reason, ..note.clone() }));
         let offered = Catalogue::of(self.customer_policies().iter().map(|policy| &**policy)).plans;
         let mut edits = Vec::new();
-        for (id, early) in &self.scheduled.take_early() {
+        for (id, early) in &self.scheduled.take_early_changes() {
             let Some(name) = self.customers().get(*id).map(|known| known.name.to_string()) else { continue };
             let mut plans = early.terms.plan.iter().chain(early.changes.scheduled.plans());
             if now < early.last_due && plans.all(|plan| offered.contains(plan)) {

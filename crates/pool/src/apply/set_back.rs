@@ -10,11 +10,11 @@
 
 use crate::Pool;
 use crate::entry::{
-    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, ReportedFrom, ResetNote,
+    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, UsageReportOrigin, ResetNote,
     SetBack, UsageReport,
 };
 use crate::members::MemberPhase;
-use crate::set_backs::{SetBacks, WrongTime};
+use crate::set_backs::{SetBacks, WrongClockPeriod};
 use crate::standing::StandingAllotments;
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::{FAR_OFF, Window};
@@ -29,10 +29,10 @@ impl Pool {
     /// The period for which cluster time was wrong, both in real time and as the clocks showed it, if cluster
     /// time is ahead `by` this much at `raft_time`.
     #[must_use]
-    pub fn wrong_time(&self, by: Micros, raft_time: Micros) -> Option<WrongTime> {
+    pub fn wrong_time(&self, by: Micros, raft_time: Micros) -> Option<WrongClockPeriod> {
         let reached = self.cluster.time(raft_time).filter(|reached| by.is_positive() && by <= *reached)?;
         let now = reached - by;
-        let (since, shown_since) = match self.set_backs.jump_of(by) {
+        let (since, shown_since) = match self.set_backs.jump_undone_by(by) {
             Some(jump) => (jump.start.min(now), jump.end.min(reached)),
             // The last short window may have yet to be reported.
             None => {
@@ -40,7 +40,7 @@ impl Pool {
                 (Micros::ZERO, first.min(reached - SHORT_WINDOW_MAX))
             }
         };
-        Some(WrongTime {
+        Some(WrongClockPeriod {
             real: Window { start: since, end: now },
             shown: Window { start: shown_since, end: reached },
             regions: self.cluster.holders().map(|member| member.name).collect(),
@@ -57,7 +57,7 @@ impl Pool {
         self.limits.set_back(now);
         // Drop the standing allotments, whose times now lie in the future. Regions ask for them again.
         self.ledgers.standing = StandingAllotments::default();
-        self.ledgers.drop_future(&mut self.limits, now, wrong.shown.end);
+        self.ledgers.drop_future_windows(&mut self.limits, now, wrong.shown.end);
         self.usage.set_back(now);
         self.set_pauses_back(op.by);
         self.credit_statements.set_back(now);
@@ -90,7 +90,7 @@ impl Pool {
         let (before, raft_time) = (self.cluster.now(), self.cluster.raft_time);
         self.read_clock(report);
         if let Some((before, now)) = before.zip(self.cluster.now()) {
-            self.set_backs.note_aware(report.region, before, raft_time);
+            self.set_backs.note_set_back_heard(report.region, before, raft_time);
             self.set_backs.note_time(before, now, raft_time);
         }
         self.drop_ended(applied);
@@ -99,7 +99,7 @@ impl Pool {
     /// A copy of `op` without the wrong times from before the last set-back. `None` if `op` has none.
     pub(super) fn without_wrong_times(&self, op: &Op) -> Option<Op> {
         let now = (self.set_backs.count() > 0).then(|| self.cluster.now())??;
-        let is_unaware = |region| self.set_backs.may_be_unaware(region, self.cluster.raft_time);
+        let is_unaware = |region| self.set_backs.may_have_missed_set_back(region, self.cluster.raft_time);
         let present = |time: Micros| if time > now + FAR_OFF { now } else { time };
         let incomplete =
             |report: &UsageReport| Box::new(UsageReport { complete_until: Micros::ZERO, ..report.clone() });
@@ -114,7 +114,7 @@ impl Pool {
                 let gaps = Gaps { store: gaps.store.map(present), accounts: present(gaps.accounts), ..*gaps };
                 Op::DescribeDataset(DescribeDataset { gaps, ..*describe })
             }
-            Op::ReportUsage(report, source @ (ReportedFrom::Store | ReportedFrom::StoreWithGap))
+            Op::ReportUsage(report, source @ (UsageReportOrigin::Store | UsageReportOrigin::StoreWithGap))
                 if is_unaware(report.region) =>
             {
                 Op::ReportUsage(incomplete(report), *source)

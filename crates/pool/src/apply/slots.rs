@@ -6,7 +6,7 @@
 //! region has applied the correction, so a slow or unreachable region frees nothing for the others.
 
 use crate::Pool;
-use crate::entry::{COUNTS_CORRECTED_SLOTS, RegionId, ResetBucket, ResetRefusal};
+use crate::entry::{LEVEL_COUNTS_CORRECTED_SLOTS, RegionId, ResetBucket, ResetRefusal};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::Forecast;
 
@@ -38,7 +38,7 @@ impl Pool {
         }
         for ((region, target), since) in regions.iter().zip(&targets).zip(first_epochs) {
             let is_counted = *target > capacity.share_of(*region).burst || ledger.record(*region).is_some();
-            if is_counted && capacity.feature_level >= COUNTS_CORRECTED_SLOTS {
+            if is_counted && capacity.feature_level >= LEVEL_COUNTS_CORRECTED_SLOTS {
                 ledger
                     .record_mut(*region)
                     .into_iter()

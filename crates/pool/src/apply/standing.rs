@@ -5,7 +5,7 @@
 use crate::Pool;
 use crate::allocate::allotments;
 use crate::entry::{
-    AckKept, OpenWindow, RECOVERS_LOSSES, RegionId, SERVES_THROUGH_FAULTS, SHARES_KEPT_PARTS, StandingAsk,
+    AckKept, OpenWindow, LEVEL_RECOVERS_LOST_TOKENS, RegionId, LEVEL_ON_PARTITION, LEVEL_SHARED_KEPT_PARTS, StandingAllotmentRequest,
 };
 use crate::ledgers::BUCKETS_MAX;
 use crate::members::MemberPhase;
@@ -41,14 +41,14 @@ impl Pool {
         let (capacity, ledger) =
             self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), Some(window))?;
         let is_lost = |region| {
-            self.cluster.feature_level() >= RECOVERS_LOSSES && self.cluster.has_lost_window(region, start)
+            self.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS && self.cluster.has_lost_window(region, start)
         };
         for (region, epoch, tokens) in standing {
             allotments::allot_standing(&capacity, ledger, (region, epoch), tokens);
             // The region has lost its data in this window. Its new data takes no standing allotment here, but
             // the lost data may have taken one.
             if let Some(record) = ledger.record_mut(region).filter(|_| is_lost(region)) {
-                record.lose_beyond(capacity.share_of(region).burst);
+                record.mark_lost_beyond_reserve(capacity.share_of(region).burst);
             }
         }
         Some(())
@@ -58,7 +58,7 @@ impl Pool {
     /// `may_be_lowered`. The region then sees that they are overdrawn, and returns its tokens. Does nothing
     /// if several regions serve.
     pub(super) fn open_overdrawn_windows(&mut self, may_be_lowered: impl Fn(BucketId) -> bool) {
-        if !self.cluster.has_one_holder() {
+        if !self.cluster.has_one_serving_region() {
             return;
         }
         let standing = &self.ledgers.standing;
@@ -73,7 +73,7 @@ impl Pool {
         }
     }
 
-    fn enlarge_standing(&mut self, op: &OpenWindow, ask: &StandingAsk) -> Option<()> {
+    fn enlarge_standing(&mut self, op: &OpenWindow, ask: &StandingAllotmentRequest) -> Option<()> {
         if self.cluster.members.phase(ask.region) != MemberPhase::Active {
             return None;
         }
@@ -86,7 +86,7 @@ impl Pool {
         let saves_memory = ask.saves_memory || self.ledgers.standing.len() >= BUCKETS_MAX;
         self.ledgers.standing.enlarge(
             op.name,
-            &StandingAsk { saves_memory, ..*ask },
+            &StandingAllotmentRequest { saves_memory, ..*ask },
             (&sizing, &active),
             now,
         );
@@ -99,7 +99,7 @@ impl Pool {
     /// Whether the feature level is high enough for standing allotments to shrink with their bucket's limit,
     /// and to have parts that outlast a partition.
     fn resizes_standing_allotments(&self) -> bool {
-        self.cluster.feature_level() >= SERVES_THROUGH_FAULTS
+        self.cluster.feature_level() >= LEVEL_ON_PARTITION
     }
 
     /// The inputs for sizing a bucket's standing allotments, or `None` if the policy has none. The size
@@ -121,7 +121,7 @@ impl Pool {
             scale: policy.scale,
             // A failover is harmless here: whatever it undoes or strands ends with the short window.
             kept_percent: self.kept_percent(policy, Failovers::Harmless).unwrap_or(0),
-            divides_kept_parts_fairly: self.cluster.feature_level() >= SHARES_KEPT_PARTS,
+            divides_kept_parts_fairly: self.cluster.feature_level() >= LEVEL_SHARED_KEPT_PARTS,
             window,
         })
     }
@@ -142,7 +142,7 @@ impl Pool {
         let has_left = |&(region, _): &_| self.cluster.members.phase(region) == MemberPhase::Removed;
         let gone = self.ledgers.standing.awaited(now).find(has_left);
         if let Some((region, reductions)) = gone
-            && let Some(reached) = self.cluster.furthest_time()
+            && let Some(reached) = self.cluster.latest_region_time()
         {
             let (epoch, _) = self.cluster.members.epoch(region);
             self.ack_kept(&AckKept { region, epoch, reductions, reached });

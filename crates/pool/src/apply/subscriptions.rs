@@ -4,7 +4,7 @@
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
-use crate::entry::{CustomerRefusal, PolicyOutcome, Restart, SUBSCRIPTIONS, UsageCount, UsageReport};
+use crate::entry::{CustomerRefusal, PolicyOutcome, Restart, LEVEL_SUBSCRIPTIONS, UsageCount, UsageReport};
 use crate::resets::RESET_TEXT_MAX;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::bucket::BucketId;
@@ -67,7 +67,7 @@ impl Pool {
         let counts = || {
             report.periods.iter().flat_map(|(period, counts)| counts.iter().map(move |count| (period, count)))
         };
-        if self.cluster.feature_level() < SUBSCRIPTIONS
+        if self.cluster.feature_level() < LEVEL_SUBSCRIPTIONS
             || counts().all(|(period, count)| shorter(period, count).is_none())
         {
             return Cow::Borrowed(report);
@@ -82,7 +82,7 @@ impl Pool {
     /// Lets customers keep the starting credit that the policies `next` would lower. Call this before `next`
     /// comes into force. A removed policy counts too, since it may return with less.
     pub(super) fn keep_starting_credits(&mut self, next: &[Policy]) {
-        if self.cluster.feature_level() < SUBSCRIPTIONS || self.customers().size() == 0 {
+        if self.cluster.feature_level() < LEVEL_SUBSCRIPTIONS || self.customers().size() == 0 {
             return;
         }
         let plans: Vec<Plan> =
@@ -105,7 +105,7 @@ impl Pool {
     /// Lets a customer keep its starting credit if `next`, a new plan or a removal, would lower it. Call this
     /// before the change.
     pub(super) fn keep_own_credits(&mut self, next: &Customer, policies: &[Arc<Policy>]) {
-        if self.cluster.feature_level() < SUBSCRIPTIONS {
+        if self.cluster.feature_level() < LEVEL_SUBSCRIPTIONS {
             return;
         }
         let id = CustomerId::of(&next.name);

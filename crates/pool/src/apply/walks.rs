@@ -8,7 +8,7 @@
 
 use crate::Pool;
 use crate::books::WindowAccount;
-use crate::entry::{Applied, GiveBackScope, KEEPS_BOOKS};
+use crate::entry::{Applied, GiveBackScope, LEVEL_USAGE_RECONCILIATION};
 use crate::given_back::GiveBackAmount;
 use crate::walks::{GiveBackBasis, GiveBackProgress, WALK_SCAN_MAX, WALK_STEP, WalkCursor, step};
 use quorate_quota::amount::{Micros, Tokens};
@@ -187,7 +187,7 @@ impl Pool {
             // spent it.
             self.limits.customers.note_reduction();
         }
-        if self.cluster.feature_level() < KEEPS_BOOKS {
+        if self.cluster.feature_level() < LEVEL_USAGE_RECONCILIATION {
             return;
         }
         let is_given = |id: &u32| {
@@ -259,7 +259,7 @@ impl Pool {
             let kept = found.filter(|found| !found.is_proven).map_or(Tokens::ZERO, |of| of.difference);
             let (size, is_prepaid) = (self.pool_size(policy, bucket), self.tracks_lost_credit(policy));
             let freed =
-                self.ledgers.free_lost((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));
+                self.ledgers.return_lost_allotments((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));
             match self.tokens_to_give_back(policy, bucket, now) {
                 Tokens::ZERO => unused.remove(&bucket),
                 tokens => unused.insert(bucket, tokens),
@@ -272,7 +272,7 @@ impl Pool {
     /// Adds to each bucket's pool the tokens that its books show as missing, except those that it must not
     /// get back.
     fn balance_page(&mut self, give_back_progress: &mut GiveBackProgress, visits: &[GiveBackBucket]) {
-        if self.cluster.feature_level() < KEEPS_BOOKS {
+        if self.cluster.feature_level() < LEVEL_USAGE_RECONCILIATION {
             return;
         }
         for &GiveBackBucket { policy, bucket, kept, .. } in visits {

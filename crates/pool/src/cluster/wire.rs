@@ -2,7 +2,7 @@
 //! renew (`presence`) follow the other fields. Snapshots of lower levels stay as their releases wrote them.
 
 use super::Cluster;
-use crate::entry::KEEPS_BOOKS;
+use crate::entry::LEVEL_USAGE_RECONCILIATION;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -15,7 +15,7 @@ struct Read(#[serde(with = "Cluster")] Cluster);
 
 impl Serialize for Cluster {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.feature_level() >= KEEPS_BOOKS {
+        match self.feature_level() >= LEVEL_USAGE_RECONCILIATION {
             true => (Written(self), &self.liveness.presence).serialize(serializer),
             false => (Written(self),).serialize(serializer),
         }
@@ -39,7 +39,7 @@ impl<'de> Visitor<'de> for ClusterParts {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<Cluster, A::Error> {
         let Read(mut cluster) = parts.next_element()?.ok_or_else(|| Error::invalid_length(0, &self))?;
-        if cluster.feature_level() >= KEEPS_BOOKS {
+        if cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION {
             cluster.liveness.presence =
                 parts.next_element()?.ok_or_else(|| Error::invalid_length(1, &self))?;
         }
@@ -55,9 +55,9 @@ mod tests {
 
     #[test]
     fn the_presence_is_stored_only_from_its_level_on() {
-        let mut cluster = Cluster { feature_level: KEEPS_BOOKS - 1, ..Cluster::default() };
+        let mut cluster = Cluster { feature_level: LEVEL_USAGE_RECONCILIATION - 1, ..Cluster::default() };
         assert_eq!(postcard::to_stdvec(&cluster).unwrap(), postcard::to_stdvec(&Written(&cluster)).unwrap());
-        cluster.feature_level = KEEPS_BOOKS;
+        cluster.feature_level = LEVEL_USAGE_RECONCILIATION;
         let renewal = (RegionId(1), Micros::seconds(12));
         cluster.liveness.presence.note_renewal(renewal, [RegionId(0)].into_iter(), Micros::ZERO);
         let bytes = postcard::to_stdvec(&(&cluster, 7_u8)).unwrap();

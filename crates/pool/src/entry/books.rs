@@ -17,12 +17,12 @@ pub struct Reconcile {
     pub region: RegionId,
     /// The id of the dataset in which the region has found the drifts.
     pub dataset_id: u64,
-    pub buckets: Vec<Reconciled>,
+    pub buckets: Vec<BucketToReconcile>,
 }
 
 /// One bucket whose remaining tokens a region wants reconciled with its usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reconciled {
+pub struct BucketToReconcile {
     /// The [policy's id](crate::PolicyView::id).
     pub policy: u32,
     pub bucket: BucketId,

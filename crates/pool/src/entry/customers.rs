@@ -119,7 +119,7 @@ pub enum CustomerRefusal {
     NoUsage,
     #[error("that time has passed; give a later one")]
     DatePassed,
-    #[error("the balance has {} dates already; give one of those, or wait for the first", crate::DATES_MAX)]
+    #[error("the balance has {} dates already; give one of those, or wait for the first", crate::EXPIRY_DATES_MAX)]
     TooManyDates,
     #[error(
         "the top-ups with this date are {0}; take back at most that, and give the date as the balance shows it"
@@ -142,7 +142,7 @@ pub enum CustomerRefusal {
 
 /// Where the counts of a [`UsageReport`] come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReportedFrom {
+pub enum UsageReportOrigin {
     /// The region's store.
     Store,
     /// The region's store, but the region's daemon may have lost some usage that was queued for the store.

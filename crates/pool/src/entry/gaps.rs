@@ -16,7 +16,7 @@ pub struct GapReport {
     pub seq: u64,
     /// What has become of each replica's usage, by the replica's id in the region's list of replicas with
     /// undelivered usage.
-    pub replicas: Vec<(u64, ReplicaFate)>,
+    pub replicas: Vec<(u64, ReplicaUsageOutcome)>,
     /// The id of a lost dataset whose last usage totals were recovered and have reached the log, and the
     /// buckets whose usage is still in doubt.
     pub recovered: Option<(u64, Vec<BucketId>)>,
@@ -24,7 +24,7 @@ pub struct GapReport {
 
 /// What has become of the usage that a replica may have had in its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplicaFate {
+pub enum ReplicaUsageOutcome {
     /// The replica is not heard, and may still be admitting requests.
     Silent,
     /// The replica has ended. Its unreported usage may be lost, but no more will be.

@@ -3,12 +3,12 @@
 
 use crate::capacity::PoolCapacity;
 use crate::cluster::Cluster;
-use crate::entry::KEEPS_FULLER_LEDGERS;
+use crate::entry::LEVEL_KEEPS_FULLER_LEDGERS;
 use crate::ledger::Ledger;
 use crate::ledgers::Ledgers;
 use crate::legacy::loans::BucketLoans;
 use crate::limits::Limits;
-use crate::policies::slot::KEEPS_UNSPENT;
+use crate::policies::slot::LEVEL_KEEPS_POOL_TOKENS;
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -17,7 +17,7 @@ use quorate_quota::calendar::Window;
 /// From this feature level on, the eviction scan of a large pool also advances with time, and not only with
 /// each operation. Otherwise it would fall behind a stream of new buckets, and free nothing once that stream
 /// ends.
-const SCANS_BY_TIME: u32 = 5;
+const LEVEL_TIMED_EVICTION: u32 = 5;
 /// A pool with at least this many ledgers is large.
 const LARGE: usize = 1_000;
 /// How long the eviction scan takes to examine every ledger of a large pool.
@@ -35,11 +35,11 @@ const WINDOW_BYTES: usize = 64;
 impl Ledgers {
     /// Whether the eviction scan advances with time, and not only with each operation.
     pub(crate) fn scans_by_time(&self, cluster: &Cluster) -> bool {
-        cluster.feature_level() >= SCANS_BY_TIME && self.buckets.len() >= LARGE
+        cluster.feature_level() >= LEVEL_TIMED_EVICTION && self.buckets.len() >= LARGE
     }
 
     /// The number of ledgers to examine for the Raft time that has `elapsed`.
-    pub(crate) fn evictions_due(&self, cluster: &Cluster, elapsed: Micros) -> usize {
+    pub(crate) fn ledgers_due_for_scan(&self, cluster: &Cluster, elapsed: Micros) -> usize {
         let due = elapsed.mul_div(i64::try_from(self.buckets.len()).unwrap_or(0), SCAN_TIME.0).0;
         if self.scans_by_time(cluster) { usize::try_from(due).unwrap_or(0).min(TIMED_STEP_MAX) } else { 0 }
     }
@@ -94,7 +94,7 @@ impl Ledgers {
 
     /// Call this when cluster time is set back from `reached` to `now`. Drops the ledgers of windows that now
     /// lie in the future, if the stores' buckets for them expire before those windows begin again.
-    pub(crate) fn drop_future(&mut self, limits: &mut Limits, now: Micros, reached: Micros) {
+    pub(crate) fn drop_future_windows(&mut self, limits: &mut Limits, now: Micros, reached: Micros) {
         let is_gone = |window: Window| (window.end - reached).or_zero() < window.start - now;
         let gone = self.windows.iter().filter(|(_, open)| is_gone(open.window)).map(|(bucket, _)| *bucket);
         self.remove(limits, gone.collect());
@@ -114,8 +114,8 @@ impl Ledgers {
 /// changes nothing.
 fn is_as_full_as_new(ledger: &Ledger, capacity: PoolCapacity<'_>, now: Micros) -> bool {
     let keeps_unspent =
-        capacity.feature_level >= KEEPS_UNSPENT && !capacity.permits && !capacity.has_layout();
-    let keeps_fuller = capacity.feature_level >= KEEPS_FULLER_LEDGERS;
+        capacity.feature_level >= LEVEL_KEEPS_POOL_TOKENS && !capacity.permits && !capacity.has_layout();
+    let keeps_fuller = capacity.feature_level >= LEVEL_KEEPS_FULLER_LEDGERS;
     let (slot, mut initial) =
         (capacity.slot, PoolCapacity { windowed: false, ..capacity.clone() }.new_ledger());
     initial.advance(&PoolCapacity { loans: BucketLoans::default(), ..capacity }, now);

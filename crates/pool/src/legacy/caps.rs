@@ -14,7 +14,7 @@ use crate::policies::Policies;
 use crate::policies::slot::PolicySlot;
 use crate::schedules::Schedules;
 use crate::windows::WindowsUntil;
-use crate::windows::last_start;
+use crate::windows::latest_usable_window_start;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::policy::{Division, Holdings, Layout, Policy, Share, ShortfallCause};
@@ -320,7 +320,7 @@ impl WindowCaps {
             if let Some(cluster_time) =
                 cluster_time.filter(|_| caps.before == Micros::MAX && slot.is_settled())
             {
-                caps.before = last_start(cluster_time) + Micros(1);
+                caps.before = latest_usable_window_start(cluster_time) + Micros(1);
             }
         }
     }

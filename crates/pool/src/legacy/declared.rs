@@ -2,7 +2,7 @@
 //! the cluster support. In an older log, some operations raise it as a side effect.
 
 use crate::Pool;
-use crate::entry::{Applied, ChangeNote, LIVENESS_LEASES, NameDataset, Op};
+use crate::entry::{Applied, ChangeNote, LEVEL_LIVENESS_LEASES, NameDataset, Op};
 use quorate_quota::limit::{Limit, Period, Quota, Unit};
 use quorate_quota::policy::{Charging, Policy};
 
@@ -33,7 +33,7 @@ impl Pool {
 pub(crate) fn released_level_of(policy: &Policy) -> u32 {
     match policy.limit {
         // Members below level 6 refuse an overshoot above the burst.
-        _ if policy.overshoots_burst() => LIVENESS_LEASES,
+        _ if policy.overshoots_burst() => LEVEL_LIVENESS_LEASES,
         // Members below level 6 cannot decode these.
         _ if policy.cost.is_some()
             || policy.is_sized()

@@ -3,7 +3,7 @@
 
 use crate::Pool;
 use crate::cluster::Cluster;
-use crate::entry::{Applied, KEEPS_BOOKS, KEEPS_FORMER_TERMS, LIVENESS_LEASES, NameDataset};
+use crate::entry::{Applied, LEVEL_USAGE_RECONCILIATION, LEVEL_FORMER_PLANS, LEVEL_LIVENESS_LEASES, NameDataset};
 use crate::legacy::peaks::RECORDS_PEAKS;
 use crate::policies::Policies;
 use crate::policies::revision::PolicyRevision;
@@ -23,7 +23,7 @@ impl Cluster {
     /// members support it.
     #[must_use]
     pub fn has_liveness_leases(&self) -> bool {
-        self.feature_level() >= LIVENESS_LEASES
+        self.feature_level() >= LEVEL_LIVENESS_LEASES
     }
 }
 
@@ -32,17 +32,17 @@ impl Pool {
         if self.cluster.feature_level < RECORDS_PEAKS && level >= RECORDS_PEAKS {
             self.limits.caps.peaks.distrust(self.limits.policies.changed_quotas());
         }
-        if self.cluster.feature_level < LIVENESS_LEASES
-            && level >= LIVENESS_LEASES
+        if self.cluster.feature_level < LEVEL_LIVENESS_LEASES
+            && level >= LEVEL_LIVENESS_LEASES
             && self.ledgers.buckets.len() > 0
         {
             // The last region of a running cluster may not have replaced its replicas yet.
             self.ledgers.standing.pause(self.cluster.raft_time);
         }
-        if level >= KEEPS_FORMER_TERMS {
+        if level >= LEVEL_FORMER_PLANS {
             self.former_terms.begin(self.cluster.now().unwrap_or_default());
         }
-        let begins_books = self.cluster.feature_level < KEEPS_BOOKS && level >= KEEPS_BOOKS;
+        let begins_books = self.cluster.feature_level < LEVEL_USAGE_RECONCILIATION && level >= LEVEL_USAGE_RECONCILIATION;
         self.cluster.feature_level = self.cluster.feature_level.max(level);
         for bucket in Vec::from_iter(self.limits.corrections.adjusted().filter(|_| begins_books)) {
             self.ledgers
@@ -53,7 +53,7 @@ impl Pool {
     }
 
     /// Redivides the limits so that each default reserve holds at least one token, as it does from
-    /// [`LIVENESS_LEASES`] on. That takes a new policy version, because the pool must shrink before the
+    /// [`LEVEL_LIVENESS_LEASES`] on. That takes a new policy version, because the pool must shrink before the
     /// reserves grow.
     pub(crate) fn add_minimum_reserves(&mut self, applied: &mut Applied) {
         let differs = |(_, policy, division): (_, &Arc<Policy>, Option<&Division>)| {
@@ -84,7 +84,7 @@ impl PolicySlot {
     /// Whether a region may still be lending the pool part of its reserve under this policy. A revision that
     /// allows such loans stays in effect until they have ended.
     pub(crate) fn may_lend(&self, feature_level: u32) -> bool {
-        feature_level < LIVENESS_LEASES && self.revisions.iter().any(PolicyRevision::allows_loans)
+        feature_level < LEVEL_LIVENESS_LEASES && self.revisions.iter().any(PolicyRevision::allows_loans)
     }
 
     /// Whether the policy changed from a pooled token bucket to a split one, which keeps the same buckets.

@@ -3,7 +3,7 @@
 use crate::Pool;
 use crate::apply::reset_outcome;
 use crate::entry::{
-    Applied, ChangeNote, LeaseRetention, LendReserve, RateRequest, RateTerms, ResetBucket, SetPolicies,
+    Applied, ChangeNote, LeaseRetention, LendReserve, RateRequest, TokenLeaseOptions, ResetBucket, SetPolicies,
     TurnBooking, WindowLeaseRequest,
 };
 
@@ -43,7 +43,7 @@ impl Pool {
             LegacyOp::RequestTokens(op, terms) => {
                 let (keeping, booking) = terms.as_deref().copied().unwrap_or_default();
                 let held_in = self.record_incarnation(op.request.bucket, op.request.region);
-                self.request_rate(op, (RateTerms { held_in, keeping, booking }, None), applied);
+                self.request_rate(op, (TokenLeaseOptions { held_in, keeping, booking }, None), applied);
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::allocate::offer::max_min;
 use crate::entry::RegionId;
 use crate::policies::Policies;
 use crate::policies::slot::PolicySlot;
-use crate::windows::last_start;
+use crate::windows::latest_usable_window_start;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::limit::Amount;
 use quorate_quota::policy::{Division, Layout, Policy, Share};
@@ -222,7 +222,7 @@ impl Peaks {
         if now.is_some_and(|now| !is_running(policy, before, now)) {
             self.0.remove(&id);
             windows.lift_caps(id);
-        } else if now.is_none_or(|now| !is_running(policy, before, last_start(now))) {
+        } else if now.is_none_or(|now| !is_running(policy, before, latest_usable_window_start(now))) {
             self.distrust(once(id));
         }
     }
@@ -245,7 +245,7 @@ impl Peaks {
         self.0.retain(|id, history| {
             let Some(slot) = policies.slot(*id) else { return false };
             if let Some(now) = cluster_time.filter(|_| history.before == Micros::MAX && slot.is_settled()) {
-                history.before = last_start(now) + Micros(1);
+                history.before = latest_usable_window_start(now) + Micros(1);
             }
             true
         });

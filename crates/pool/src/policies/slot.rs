@@ -7,7 +7,7 @@
 
 use super::revision::{PolicyRevision, largest_reserve, smallest_reserve};
 use crate::cluster::Cluster;
-use crate::entry::{COUNTS_EXACTLY, LIVENESS_LEASES, RegionId};
+use crate::entry::{LEVEL_EXACT_SINGLE_REGION, LEVEL_LIVENESS_LEASES, RegionId};
 use crate::ledger::Ledger;
 use crate::legacy::loans::LOAN_LENGTH;
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -25,7 +25,7 @@ use std::sync::Arc;
 /// So the level stays, up to the capacity after settling, and refills only up to the current capacity. This
 /// creates no tokens. Before settling, reserves and level fit within the old limit, and afterwards within the
 /// new one.
-pub(crate) const KEEPS_UNSPENT: u32 = 5;
+pub(crate) const LEVEL_KEEPS_POOL_TOKENS: u32 = 5;
 
 /// One policy across its live versions, under an id that is never reused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub(crate) struct PolicySlot {
     pub(super) initial_levels: Vec<Option<InitialLevel>>,
     /// The template for new ledgers. It is full, except while it refills after the pool grew, so that a
     /// change creates no tokens. While a change settles it may hold more than the pool can grant (see
-    /// [`KEEPS_UNSPENT`]).
+    /// [`LEVEL_KEEPS_POOL_TOKENS`]).
     pub(crate) initial_ledger: Ledger,
     /// The pool's rate and burst: the limit minus the largest reserves that regions may be using.
     pub(crate) pool: (Rate, Tokens),
@@ -65,7 +65,7 @@ impl PolicySlot {
             initial_ledger: Ledger::new(id, raft_time),
             pool: Default::default(),
         };
-        slot.recount(acked, KEEPS_UNSPENT);
+        slot.recount(acked, LEVEL_KEEPS_POOL_TOKENS);
         slot.fill();
         slot
     }
@@ -317,13 +317,13 @@ impl PolicySlot {
             return;
         };
         let usable = |region| match smallest_reserve(&self.revisions, whole, region) {
-            least if feature_level >= COUNTS_EXACTLY => least.on_the_way_to(&whole.share(region)),
+            least if feature_level >= LEVEL_EXACT_SINGLE_REGION => least.on_the_way_to(&whole.share(region)),
             least => least,
         };
         self.usable = (0..acked.len()).map(usable).collect();
         let (rate, burst) = reserved(&self.revisions, acked);
         self.pool = (whole.rate - rate, whole.burst + whole.overshoot() - burst);
-        if feature_level >= LIVENESS_LEASES && self.leases_rate() {
+        if feature_level >= LEVEL_LIVENESS_LEASES && self.leases_rate() {
             self.pool = self.pool_while_settling(whole.pool(), acked);
         }
         if !whole.pooled {
@@ -351,7 +351,7 @@ impl PolicySlot {
         steps.fold(settled, |(rate, burst), live| {
             let ((most_rate, most_burst), (own_rate, own_burst)) =
                 (largest_token_bucket(live), reserved(live, acked));
-            let own_rate = own_rate.max(parts_of(most_rate, live, acked));
+            let own_rate = own_rate.max(reserves_part_of_rate(most_rate, live, acked));
             (rate.min(most_rate - own_rate), burst.min(most_burst - own_burst))
         })
     }
@@ -383,7 +383,7 @@ impl PolicySlot {
     fn clip_unspent(&mut self, feature_level: u32) {
         let counted = self.pool.1;
         let settled = self.division().map_or(Tokens::ZERO, |division| division.pool().1);
-        let room = if feature_level < KEEPS_UNSPENT { counted } else { counted.max(settled) };
+        let room = if feature_level < LEVEL_KEEPS_POOL_TOKENS { counted } else { counted.max(settled) };
         self.initial_ledger.level.clip(room.or_zero());
     }
 }
@@ -401,7 +401,7 @@ pub(super) fn reserved(live: &[PolicyRevision], acked: &[u64]) -> (Rate, Tokens)
 /// Such a region may treat its expired buckets as refilled at its part of an earlier, higher rate: see
 /// [`AbsentLevel`](quorate_quota::bucket::AbsentLevel). So the pool's part of the rate grows only once all
 /// regions have acknowledged.
-fn parts_of(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
+fn reserves_part_of_rate(rate: Rate, live: &[PolicyRevision], acked: &[u64]) -> Rate {
     let acked_by_all = acked.iter().copied().min().unwrap_or_default();
     let in_use = live.iter().zip(live.iter().skip(1)).filter(|(_, next)| next.from > acked_by_all);
     let part = |(revision, _): (&PolicyRevision, _)| {

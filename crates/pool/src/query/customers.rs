@@ -6,7 +6,7 @@ use crate::entry::RegionId;
 use crate::former_terms::FormerTerms;
 use crate::gaps::UsageGaps;
 use crate::policies::slot::PolicySlot;
-use crate::scheduled::AllScheduled;
+use crate::scheduled::ScheduledCustomerChanges;
 use crate::usage::Usage;
 use quorate_quota::amount::Micros;
 use quorate_quota::amount::{Scale, Tokens};
@@ -41,7 +41,7 @@ impl Pool {
     }
 
     #[must_use]
-    pub fn scheduled(&self) -> &AllScheduled {
+    pub fn scheduled(&self) -> &ScheduledCustomerChanges {
         &self.scheduled
     }
 

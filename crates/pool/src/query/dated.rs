@@ -2,7 +2,7 @@
 //! that expires at one date.
 
 use crate::Pool;
-use crate::dated::{DatedCredit, ExpiryStage};
+use crate::dated::{ExpiringCredit, ExpiryStage};
 use crate::entry::RegionId;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
@@ -12,14 +12,14 @@ use quorate_quota::customers::{CustomerId, is_unpaid};
 impl Pool {
     /// A bucket's expiring credit, after deducting the usage that regions have reported.
     #[must_use]
-    pub fn dated_credit(&self, bucket: BucketId) -> Option<DatedCredit> {
+    pub fn dated_credit(&self, bucket: BucketId) -> Option<ExpiringCredit> {
         let mut credit = self.credit_after_usage(bucket, None)?;
         self.size_without_expiries(bucket).into_iter().for_each(|size| credit.fit(size));
         Some(credit)
     }
 
     /// The expiring credit of each of the customer's buckets that has had any.
-    pub fn dated_credits(&self, customer: CustomerId) -> impl Iterator<Item = DatedCredit> {
+    pub fn dated_credits(&self, customer: CustomerId) -> impl Iterator<Item = ExpiringCredit> {
         self.expiries.of_customer(customer).filter_map(|(bucket, _)| self.dated_credit(bucket))
     }
 
@@ -41,7 +41,7 @@ impl Pool {
         &self,
         bucket: BucketId,
         region: Option<RegionId>,
-    ) -> Option<DatedCredit> {
+    ) -> Option<ExpiringCredit> {
         let mut credit = self.expiries.get(bucket)?.clone();
         if let Some(used) = self.credit_used(bucket) {
             self.estimates.pending.ended.get(&bucket).inspect(|ended| credit.apply_estimates(used, **ended));

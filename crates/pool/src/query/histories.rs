@@ -5,7 +5,7 @@ use crate::Pool;
 use crate::customers::CustomerEventKind;
 use crate::entry::ChangeNote;
 use crate::erasures::Erasures;
-use crate::histories::HistoryChange;
+use crate::histories::CustomerHistoryEvent;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
@@ -15,10 +15,10 @@ impl Pool {
     /// The changes made to the customer, newest first. Below feature level 11, only those still in the audit
     /// trail.
     #[must_use]
-    pub fn customer_history(&self, customer: CustomerId) -> Vec<(HistoryChange, &ChangeNote)> {
+    pub fn customer_history(&self, customer: CustomerId) -> Vec<(CustomerHistoryEvent, &ChangeNote)> {
         if !self.histories.has_begun() {
             let own = self.customer_events().filter(|event| CustomerId::of(&event.customer) == customer);
-            return own.map(|event| (HistoryChange::Made(event.change.clone()), &event.note)).collect();
+            return own.map(|event| (CustomerHistoryEvent::Made(event.change.clone()), &event.note)).collect();
         }
         let mut all = Vec::from_iter(self.histories.of(customer).map(|(of, note)| (of.clone(), note)));
         all.reverse();
@@ -33,9 +33,9 @@ impl Pool {
             return (*of_restart == anchor).then_some(anchor);
         }
         // A restart below feature level 11 is recorded only in the customer's history.
-        let is_restart = |(change, _): (HistoryChange, _)| match change {
-            HistoryChange::Made(CustomerEventKind::Restarted { .. }) => Some(true),
-            HistoryChange::Made(CustomerEventKind::Set(_)) => Some(false),
+        let is_restart = |(change, _): (CustomerHistoryEvent, _)| match change {
+            CustomerHistoryEvent::Made(CustomerEventKind::Restarted { .. }) => Some(true),
+            CustomerHistoryEvent::Made(CustomerEventKind::Set(_)) => Some(false),
             _ => None,
         };
         self.customer_history(customer).into_iter().find_map(is_restart)?.then_some(anchor)

@@ -6,7 +6,7 @@
 mod shares;
 
 use crate::Pool;
-use crate::entry::{LeaseRetention, RegionId, SAFE_DEFAULTS};
+use crate::entry::{LeaseRetention, RegionId, LEVEL_SAFE_DEFAULTS};
 use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, RateAndBurst};
@@ -103,7 +103,7 @@ impl Pool {
 
     fn keeps_among_regions(&self, policy: &Policy) -> bool {
         let has_default =
-            || self.cluster.feature_level() >= SAFE_DEFAULTS && self.cluster.members.serving() > 1;
+            || self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS && self.cluster.members.serving() > 1;
         policy.in_partition() == OnPartition::Keep && (policy.on_partition.is_some() || has_default())
     }
 

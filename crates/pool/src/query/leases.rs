@@ -25,7 +25,7 @@ pub struct RateLease {
     pub has_wrong_kept_part: bool,
     /// The region is the only one that serves, and its lease differs from its
     /// [`TargetStock`](crate::TargetStock).
-    pub has_wrong_stock: bool,
+    pub needs_stock_adjustment: bool,
 }
 
 impl Pool {
@@ -64,7 +64,7 @@ impl Pool {
                     .map(|slots| slots.window)
                     .filter(|_| !self.plans_to_keep(ledger.policy)),
                 is_oversized: self.is_oversized(*bucket, ledger),
-                has_wrong_stock: self.has_wrong_stock(ledger.policy, *bucket, record),
+                needs_stock_adjustment: self.needs_stock_adjustment(ledger.policy, *bucket, record),
                 has_wrong_kept_part: record.kept.burst != due().at_most(self.cluster.held(record)).burst,
             });
             (*bucket, lease)

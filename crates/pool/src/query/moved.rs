@@ -7,7 +7,7 @@
 
 use super::withheld::{WithheldBy, Withholding};
 use crate::Pool;
-use crate::entry::{REFILLS_MOVED_SHARES, RegionId};
+use crate::entry::{LEVEL_REFILLS_MOVED_SHARES, RegionId};
 use crate::policies::PolicyView;
 use crate::policies::slot::PolicySlot;
 use quorate_quota::amount::{Level, Micros, Rate, Tokens};
@@ -126,7 +126,7 @@ impl Pool {
             until,
             calendar_until: None,
             causes: vec![WithheldBy::Change],
-            can_be_given_back: is_settled && self.cluster.feature_level() >= REFILLS_MOVED_SHARES,
+            can_be_given_back: is_settled && self.cluster.feature_level() >= LEVEL_REFILLS_MOVED_SHARES,
             can_ever_be_given_back: true,
             knows_usage: false,
             is_counted: false,

@@ -241,7 +241,7 @@ impl Viewpoint<'_> {
         let in_doubt = |record: &LeaseRecord| (record.burst - views::unused_permits(record)).or_zero();
         // A lowered limit offers fewer permits than the lease holds. Where one region serves, no other can
         // want the rest. They are not free either, so no request should wait for them.
-        let are_sole_permits = capacity.permits && pool.cluster.has_one_holder();
+        let are_sole_permits = capacity.permits && pool.cluster.has_one_serving_region();
         let held = own.filter(is_usable).filter(|_| are_sole_permits).map(|own| own.burst);
         let (counted, in_pool) = (offered.max(held.unwrap_or_default()), ledger.level.tokens);
         let elsewhere = in_pool + spare - debts;

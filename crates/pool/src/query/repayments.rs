@@ -2,7 +2,7 @@
 //! at once, which is an *advance*. If the quota proves to have had room, the cost moves back to it.
 
 use crate::Pool;
-use crate::advances::{Advance, Repayment, WindowFill};
+use crate::advances::{Advance, Repayment, QuotaWindowSpending};
 use crate::allocate::allotments;
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::RegionId;
@@ -43,7 +43,7 @@ impl Pool {
             return Some(DueRepayments { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
         }
         // Other regions may have yet to report an ended window, so it is not known to have room.
-        let fill = |quota| if has_ended(quota) { WindowFill::default() } else { self.window_fill(quota) };
+        let fill = |quota| if has_ended(quota) { QuotaWindowSpending::default() } else { self.window_fill(quota) };
         let fills = Vec::from_iter(quotas.iter().map(fill));
         // Leave with the credit what it has paid for open estimates, so that its usage row still shows them.
         let (owed, held) = (advance.owed(), self.usage.held(credit.bucket));
@@ -73,21 +73,21 @@ impl Pool {
     }
 
     /// The limit and spending of a quota's window. An unknown window counts as having no room.
-    pub(crate) fn window_fill(&self, quota: &PaidFor) -> WindowFill {
+    pub(crate) fn window_fill(&self, quota: &PaidFor) -> QuotaWindowSpending {
         self.known_window_fill(quota).unwrap_or_default()
     }
 
     /// The limit and spending of a quota's window, if known. For an ended window that requires counted usage,
     /// since its ledger is gone.
-    pub(crate) fn known_window_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<WindowFill> {
+    pub(crate) fn known_window_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<QuotaWindowSpending> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
         if self.cluster.now() >= Some(window.end) {
             return Some(match row? {
                 Some(row) => {
-                    WindowFill { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used }
+                    QuotaWindowSpending { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used }
                 }
-                None => WindowFill { limit: i64::MAX, spent: 0 },
+                None => QuotaWindowSpending { limit: i64::MAX, spent: 0 },
             });
         }
         let limit = self.quota_size(policy, bucket) + self.limits.corrections.added(&bucket);
@@ -95,7 +95,7 @@ impl Pool {
             let (capacity, ledger) = self.ledger_to_take_from((id, bucket, *window))?;
             Some(policy.scale.count(limit - ledger.level.tokens - self.in_regions(&capacity, &ledger)))
         })?;
-        Some(WindowFill { limit: policy.scale.count(limit), spent })
+        Some(QuotaWindowSpending { limit: policy.scale.count(limit), spent })
     }
 
     /// Whether the regions share this window through a pool.

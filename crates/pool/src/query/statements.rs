@@ -14,7 +14,7 @@ use super::withheld::{WithheldBy, Withholding};
 use crate::Pool;
 use crate::books::WindowAccount;
 use crate::capacity::{KnownCapacity, PoolCapacity};
-use crate::entry::{KEEPS_BOOKS, RegionId};
+use crate::entry::{LEVEL_USAGE_RECONCILIATION, RegionId};
 use crate::gaps::{Gap, GapCause};
 use crate::ledger::Ledger;
 use crate::usage::UsageRow;
@@ -109,10 +109,10 @@ impl Pool {
         let gaps = || self.gaps.marking(row, (Some(Micros::ZERO), None), now);
         let is_covered = gaps().all(|gap| gap.cause != GapCause::Uncounted)
             // Below this level, a correction includes what was withheld.
-            && (self.cluster.feature_level() >= KEEPS_BOOKS || !self.limits.corrections.has_adjusted(&bucket));
+            && (self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION || !self.limits.corrections.has_adjusted(&bucket));
         (is_covered && self.runs_without_set_back(id, window)).then_some(())?;
         let (difference, is_frozen) = self.difference(id, bucket, window)?;
-        let is_doubted = row.is_incomplete && self.limits.books.gaps_accepted_at(id).is_none()
+        let is_doubted = row.is_incomplete && self.limits.books.usage_gaps_accepted_at(id).is_none()
             || gaps().any(|gap| self.gap_leaves_usage_in_doubt(id, gap));
         Some(Statement {
             policy: id,
@@ -196,7 +196,7 @@ impl Pool {
     /// be spent twice.
     pub(crate) fn gap_leaves_usage_in_doubt(&self, id: u32, gap: &Gap) -> bool {
         let is_accepted =
-            gap.end().zip(self.limits.books.gaps_accepted_at(id)).is_some_and(|(end, at)| end <= at);
+            gap.end().zip(self.limits.books.usage_gaps_accepted_at(id)).is_some_and(|(end, at)| end <= at);
         let policy = self.limits.policies.policy(id);
         !is_accepted
             && policy.is_some_and(|of| gap.policies.contains(&of.name) && !Withholding::ends_by_itself(of))
@@ -207,7 +207,7 @@ impl Pool {
     /// few buckets that they affect are allowed.
     pub(super) fn is_counted_since(&self, id: u32, start: Micros) -> bool {
         let marks_all = |gap: &&Gap| gap.buckets.is_none() && gap.end().is_none_or(|end| start <= end);
-        self.cluster.feature_level() >= KEEPS_BOOKS
+        self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION
             && self.limits.policies.policy(id).is_some_and(|policy| keeps_books(policy))
             && self.limits.given_back.has_counted(id, start)
             && self.set_backs.concerning(Window { start, end: Micros::MAX }).next().is_none()
@@ -221,7 +221,7 @@ impl Pool {
             Some(gaps) => gaps.store.is_none_or(|until| until < now - CLOCK_SLACK),
             None => self.cluster.dataset_id(region).is_none(),
         };
-        self.cluster.feature_level() >= KEEPS_BOOKS
+        self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION
             && self.is_settled()
             && !self.is_scanning_buckets()
             && self.limits.schedule(id).is_none_or(|schedule| schedule.awaited_version().is_none())
@@ -244,7 +244,7 @@ impl Pool {
     /// What the policy still withholds from the buckets that gaps in usage name, after all other buckets have
     /// got their tokens back.
     pub(super) fn withheld_in_doubt(&self, id: u32, now: Micros) -> Option<Withholding> {
-        (self.cluster.feature_level() >= KEEPS_BOOKS).then_some(())?;
+        (self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION).then_some(())?;
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
         let gaps = Vec::from_iter(self.gaps.all().filter(|gap| self.gap_leaves_usage_in_doubt(id, gap)));
         let named =

@@ -8,7 +8,7 @@
 use crate::Pool;
 use crate::allocate::{allotments, permits, rate};
 use crate::capacity::{KnownCapacity, PoolCapacity};
-use crate::demand_mix::{RegionDemand, goes_by_rate};
+use crate::demand_mix::{RegionDemand, keeps_to_fair_rate_share};
 use crate::entry::RegionId;
 use crate::ledger::Ledger;
 use crate::members::Member;
@@ -50,7 +50,7 @@ pub struct RateView {
     pub room_lacked_elsewhere: Tokens,
     /// The burst that other regions lack of their fair shares, and have recently requested without success.
     pub short_elsewhere: Tokens,
-    /// Some region below its fair share is not [served by rate](goes_by_rate), so `short_elsewhere` says
+    /// Some region below its fair share is not [served by rate](keeps_to_fair_rate_share), so `short_elsewhere` says
     /// little about what it needs.
     pub is_shortage_vague: bool,
     /// Another region has booked a turn at using the bucket, which is too small to divide.
@@ -176,7 +176,7 @@ impl Pool {
             // Give up rate for an old claim only once, since its region may be partitioned by now. For a
             // recent claim, do so even if this region has sent a lease request since: that may have left
             // before the claim arrived.
-            let is_exact = goes_by_rate(capacity.rate, r.largest_cost, r.extra.mix());
+            let is_exact = keeps_to_fair_rate_share(capacity.rate, r.largest_cost, r.extra.mix());
             let is_new = is_exact && rate::has_recent_rate_claim(&ledger, r)
                 || ledger.record(me).is_none_or(|own| own.requested_at <= r.requested_at);
             let least =

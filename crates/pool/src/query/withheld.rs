@@ -6,7 +6,7 @@
 
 use super::statements::CLOCK_SLACK;
 use crate::Pool;
-use crate::entry::{Gaps, RECOVERS_LOSSES, RegionId};
+use crate::entry::{Gaps, LEVEL_RECOVERS_LOST_TOKENS, RegionId};
 use crate::members::Member;
 use crate::windows::{WindowsUntil, last_end};
 use quorate_quota::amount::{Micros, Scale, Tokens};
@@ -195,7 +195,7 @@ impl<'a> RunningLimit<'a> {
     }
 
     fn recovers_losses(&self) -> bool {
-        self.pool.cluster.feature_level() >= RECOVERS_LOSSES
+        self.pool.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS
     }
 
     pub(super) fn whole(&self) -> Tokens {

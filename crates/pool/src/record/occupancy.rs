@@ -13,7 +13,7 @@
 
 use super::LeaseRecord;
 use crate::capacity::PoolCapacity;
-use crate::liveness::IncarnationFate;
+use crate::liveness::LeaseValidity;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{Forecast, RateAndBurst};
@@ -127,9 +127,9 @@ impl LeaseRecord {
         };
         let deadline = capacity.liveness.deadline(self.region, incarnation);
         match capacity.liveness.fate(self.region, incarnation) {
-            IncarnationFate::Live => return,
-            IncarnationFate::Kept => slots.note_end(deadline, None),
-            IncarnationFate::Ended { kept_until } => slots.note_end(deadline, Some(kept_until)),
+            LeaseValidity::Live => return,
+            LeaseValidity::Kept => slots.note_end(deadline, None),
+            LeaseValidity::Ended { kept_until } => slots.note_end(deadline, Some(kept_until)),
         }
         let Some((lease, kept)) = slots.slots_free_from() else { return };
         if kept.is_some_and(|end| end <= now) {

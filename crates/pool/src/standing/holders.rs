@@ -6,7 +6,7 @@
 use super::Covers;
 use super::kept::KeptStandingParts;
 use crate::allocate::offer::max_min;
-use crate::entry::{RegionId, StandingAsk};
+use crate::entry::{RegionId, StandingAllotmentRequest};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -78,7 +78,7 @@ pub(crate) struct AllotmentSizing {
     /// The percentage of `pool` that all regions together may go on using while they are partitioned.
     pub(crate) kept_percent: i64,
     /// Whether the regions' kept parts are divided fairly among them. See
-    /// [`SHARES_KEPT_PARTS`](crate::entry::SHARES_KEPT_PARTS).
+    /// [`LEVEL_SHARED_KEPT_PARTS`](crate::entry::LEVEL_SHARED_KEPT_PARTS).
     pub(crate) divides_kept_parts_fairly: bool,
     /// The running window.
     pub(crate) window: Window,
@@ -214,7 +214,7 @@ impl BucketResizer<'_> {
     /// Enlarges the asking region's standing allotment by half of the pool that no region holds. If nothing
     /// fits although requests wait there, shrinks another region's allotment. The `active` regions have asked
     /// for tokens in the running window.
-    pub(super) fn enlarge(&mut self, ask: &StandingAsk, sizing: &AllotmentSizing, active: &[RegionId]) {
+    pub(super) fn enlarge(&mut self, ask: &StandingAllotmentRequest, sizing: &AllotmentSizing, active: &[RegionId]) {
         let (window, others) = (sizing.window, || self.others(ask.region));
         let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);
         let takes_all = ask.is_awaited && is_alone && sizing.is_brief();

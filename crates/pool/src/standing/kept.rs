@@ -17,7 +17,7 @@
 
 use crate::entry::{AckKept, RegionId};
 use crate::ledger_map::LedgerMap;
-use crate::windows::last_start;
+use crate::windows::latest_usable_window_start;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
@@ -165,7 +165,7 @@ impl KeptStandingParts {
         if known.awaits_ack(now) && known.acked < ack.reductions && ack.reductions <= known.sealed {
             (known.ended, known.acked) = (known.acked, ack.reductions);
             known.entered =
-                if planted(Bug::KeptStandingFreedMidWindow) { Micros::ZERO } else { last_start(ack.reached) };
+                if planted(Bug::KeptStandingFreedMidWindow) { Micros::ZERO } else { latest_usable_window_start(ack.reached) };
         }
         known.sealed = known.made;
     }

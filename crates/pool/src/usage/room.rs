@@ -30,10 +30,10 @@ const CUSTOMERS: &str = "\0";
 /// The prefix of the shelves for meters.
 const METERS: &str = "\0m";
 /// The number of shelves over which customers' further keys are spread once the table is at its limit.
-const FURTHER_SHELVES: u64 = 1_024;
+const FURTHER_KEY_SHELVES: u64 = 1_024;
 /// In each period, one shelf for further keys holds at most the table's row limit divided by this, but at
 /// least [`FURTHER_ROWS_MIN`] rows.
-const FURTHER_PART: usize = 32;
+const FURTHER_KEY_ROWS_DIVISOR: usize = 32;
 const FURTHER_ROWS_MIN: usize = 16;
 
 /// Identifies a period: its window's end and start, and the policy's name with the shelf appended.
@@ -59,7 +59,7 @@ impl RowOwner {
 type OwnerOf<'a> = &'a dyn Fn(&str, BucketId) -> RowOwner;
 
 /// The cap on rows, and the state of eviction, while one report is applied.
-pub(crate) struct UsageRoom<'a> {
+pub(crate) struct UsageEvictionState<'a> {
     rows_max: usize,
     /// Finds each row's owner. `None` below feature level 9, where all rows are evicted alike.
     owner_of: Option<OwnerOf<'a>>,
@@ -70,8 +70,8 @@ pub(crate) struct UsageRoom<'a> {
     has_no_final_meter: bool,
 }
 
-impl<'a> UsageRoom<'a> {
-    pub(crate) fn for_all_alike() -> Self {
+impl<'a> UsageEvictionState<'a> {
+    pub(crate) fn without_owner_priority() -> Self {
         let (has_only_customers, has_no_meter, has_no_final_meter) = (false, true, true);
         Self {
             rows_max: USAGE_ROWS_MAX,
@@ -95,7 +95,7 @@ impl<'a> UsageRoom<'a> {
 }
 
 /// The key of the period `of` on this `shelf`.
-pub(super) fn key_on(shelf: &str, of: &UsagePeriod) -> PeriodKey {
+pub(super) fn period_key_on_shelf(shelf: &str, of: &UsagePeriod) -> PeriodKey {
     let name = if shelf.is_empty() { Arc::clone(&of.policy) } else { [&*of.policy, shelf].concat().into() };
     (of.window.end, of.window.start, name)
 }
@@ -111,7 +111,7 @@ impl Usage {
         &mut self,
         of: &UsagePeriod,
         bucket: BucketId,
-        room: &mut UsageRoom<'_>,
+        room: &mut UsageEvictionState<'_>,
     ) -> (u64, bool) {
         let Some(number) = self.rows.get(&RowKey::of(bucket)).map(|row| row.period) else {
             return self.place_new(of, room.owner(of, bucket), room);
@@ -119,7 +119,7 @@ impl Usage {
         if room.owner_of.is_none() || self.periods.get(&number).is_none() {
             return (self.number_of(of, STRANGERS), true);
         }
-        let is_strangers = self.numbers.get(&key_on(STRANGERS, of)) == Some(&number);
+        let is_strangers = self.numbers.get(&period_key_on_shelf(STRANGERS, of)) == Some(&number);
         if is_strangers && room.owner(of, bucket).tenant != Tenant::Stranger {
             let registered = self.number_of(of, CUSTOMERS);
             self.move_row(bucket, registered);
@@ -128,7 +128,7 @@ impl Usage {
         (number, true)
     }
 
-    fn place_new(&mut self, of: &UsagePeriod, owner: RowOwner, room: &mut UsageRoom<'_>) -> (u64, bool) {
+    fn place_new(&mut self, of: &UsagePeriod, owner: RowOwner, room: &mut UsageEvictionState<'_>) -> (u64, bool) {
         let most = room.rows_max;
         match owner.tenant {
             Tenant::Stranger => {
@@ -136,9 +136,9 @@ impl Usage {
                 (self.number_of(of, &owner.shelf(STRANGERS)), has_room)
             }
             Tenant::FurtherKey(customer) if self.size() >= most => {
-                let shelf = owner.shelf(&format!("{CUSTOMERS}{}", customer.0 % FURTHER_SHELVES));
+                let shelf = owner.shelf(&format!("{CUSTOMERS}{}", customer.0 % FURTHER_KEY_SHELVES));
                 let (number, allowed) =
-                    (self.number_of(of, &shelf), (most / FURTHER_PART).max(FURTHER_ROWS_MIN));
+                    (self.number_of(of, &shelf), (most / FURTHER_KEY_ROWS_DIVISOR).max(FURTHER_ROWS_MIN));
                 let is_modest = self.periods.get(&number).is_some_and(|period| period.rows < allowed);
                 (number, is_modest && self.make_room(most.saturating_add(most / 2), owner, room))
             }
@@ -151,7 +151,7 @@ impl Usage {
 
     /// Evicts the oldest period of a meter that a new row of this `owner` may push out. Returns whether there
     /// was one.
-    fn drop_meter(&mut self, owner: RowOwner, room: &mut UsageRoom<'_>) -> bool {
+    fn evict_meter_period(&mut self, owner: RowOwner, room: &mut UsageEvictionState<'_>) -> bool {
         let has_none = if owner.is_meter { &mut room.has_no_final_meter } else { &mut room.has_no_meter };
         let may_go = |((end, _, name), number): &(&PeriodKey, &u64)| {
             split(name).1.starts_with(METERS)
@@ -164,23 +164,23 @@ impl Usage {
         });
         *has_none = found.is_none();
         let Some((name, number, of)) = found else { return false };
-        self.drop_early(number);
+        self.evict_period(number);
         // Later reports may bring some of the evicted rows back, so mark the period as incomplete.
         let number = self.number_of(&of, split(&name).1);
         self.periods.get_mut_cow(&number).into_iter().for_each(|period| period.is_incomplete = true);
         true
     }
 
-    fn drop_early(&mut self, number: u64) {
+    fn evict_period(&mut self, number: u64) {
         let rows = self.drop_period(number);
         self.dropped = self.dropped.saturating_add(u64::try_from(rows).unwrap_or(u64::MAX));
     }
 
     /// Evicts periods until the table has fewer than `most` rows. Returns false if too few may be evicted for
     /// this `owner`.
-    fn make_room(&mut self, most: usize, owner: RowOwner, room: &mut UsageRoom<'_>) -> bool {
+    fn make_room(&mut self, most: usize, owner: RowOwner, room: &mut UsageEvictionState<'_>) -> bool {
         while self.size() >= most {
-            if self.drop_meter(owner, room) {
+            if self.evict_meter_period(owner, room) {
                 continue;
             } else if owner.is_meter {
                 return false;
@@ -198,14 +198,14 @@ impl Usage {
             room.has_only_customers = first.is_none();
             let next = first.or_else(|| oldest().next().filter(|_| owner.tenant != Tenant::Stranger));
             let Some(number) = next.map(|(_, number)| *number) else { return false };
-            self.drop_early(number);
+            self.evict_period(number);
         }
         true
     }
 
     /// The key of a period in [`Self::numbers`].
     pub(super) fn key_of(&self, number: u64) -> Option<PeriodKey> {
-        let mut shelves = self.numbers.range(key_on(STRANGERS, &self.periods.get(&number)?.of)..);
+        let mut shelves = self.numbers.range(period_key_on_shelf(STRANGERS, &self.periods.get(&number)?.of)..);
         shelves.find(|(_, of)| **of == number).map(|(key, _)| key.clone())
     }
 

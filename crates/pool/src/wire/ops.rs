@@ -5,17 +5,17 @@
 
 use crate::demand_mix::DemandMix;
 use crate::entry::{
-    Ack, AckKept, AddRegion, AdvanceReport, COUNTS_EXACTLY, ChangeNote, ClockReport, ConfirmErasures,
+    Ack, AckKept, AddRegion, AdvanceReport, LEVEL_EXACT_SINGLE_REGION, ChangeNote, ClockReport, ConfirmErasures,
     Counted, DescribeDataset, Erase, EstimateReport, FollowGateway, GapReport, GiveBack, GiveBackScope,
-    HOLDS_ESTIMATES, Join, KEEPS_BOOKS, LEASES_SLOTS, LIVENESS_LEASES, LeaseRequest, LeaseRetention,
-    LegacyOp, LendReserve, NAMES_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, REPORTS_GAPS,
-    RateRequest, RateTerms, Reconcile, Recounted, RemoveRegion, RenewLiveness, ReportedFrom, ResetBucket,
-    ResetNote, Resize, Restart, SAFE_DEFAULTS, SCHEDULES_CHANGES, SERVES_THROUGH_FAULTS, SHARES_LIMITS,
-    SUBSCRIPTIONS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, TAKES_TURNS, TakeOver,
+    LEVEL_OPEN_ESTIMATES, Join, LEVEL_USAGE_RECONCILIATION, LEVEL_SLIDING_LEASES, LEVEL_LIVENESS_LEASES, LeaseRequest, LeaseRetention,
+    LegacyOp, LendReserve, LEVEL_REQUEST_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, LEVEL_USAGE_GAP_REPORTS,
+    RateRequest, TokenLeaseOptions, Reconcile, Recounted, RemoveRegion, RenewLiveness, UsageReportOrigin, ResetBucket,
+    ResetNote, Resize, Restart, LEVEL_SAFE_DEFAULTS, LEVEL_SCHEDULED_CHANGES, LEVEL_ON_PARTITION, LEVEL_FAIR_SHARING,
+    LEVEL_SUBSCRIPTIONS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, LEVEL_BUCKET_TURNS, TakeOver,
     TakeReset, TopUp, TopUpKind, TurnBooking, UsageReport, WindowLeaseRequest,
 };
 use crate::legacy::declared::METERS;
-use crate::levels::level_of_all;
+use crate::levels::feature_level_of_policies;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, Scheduled};
@@ -73,7 +73,7 @@ enum WireOp<'a> {
     RequestSlots(Cow<'a, SlotRequest>),
     RequestTurn(Cow<'a, RateRequest>, LeaseRetention, TurnBooking),
     AckKept(AckKept),
-    RequestTokens(Cow<'a, RateRequest>, RateTerms),
+    RequestTokens(Cow<'a, RateRequest>, TokenLeaseOptions),
     ReportFormerUsage(Cow<'a, UsageReport>, u64),
     ReportGap(Cow<'a, UsageReport>),
     NameDatasetAfterStop(NameDataset, u64),
@@ -85,7 +85,7 @@ enum WireOp<'a> {
     ReportAdvances(Cow<'a, AdvanceReport>),
     Reconcile(Cow<'a, Reconcile>),
     GiveBackCounted(Cow<'a, GiveBack>),
-    RequestShare(Cow<'a, RateRequest>, RateTerms, Cow<'a, DemandMix>),
+    RequestShare(Cow<'a, RateRequest>, TokenLeaseOptions, Cow<'a, DemandMix>),
     Pause(Cow<'a, [(BucketId, Pause)]>),
     /// The top-up, when it expires, and whether it is taken back.
     DatedTopUp(Cow<'a, TopUp>, Micros, bool),
@@ -142,9 +142,9 @@ impl<'a> From<&'a Op> for WireOp<'a> {
             Op::TopUp { top_up, kind, expires: Some(expires) } => {
                 Self::DatedTopUp(Borrowed(top_up), *expires, *kind == TopUpKind::TakeBack)
             }
-            Op::ReportUsage(report, ReportedFrom::Store) => Self::ReportUsage(Borrowed(report)),
-            Op::ReportUsage(report, ReportedFrom::StoreWithGap) => Self::ReportGap(Borrowed(report)),
-            Op::ReportUsage(report, ReportedFrom::LostDataset(id)) => {
+            Op::ReportUsage(report, UsageReportOrigin::Store) => Self::ReportUsage(Borrowed(report)),
+            Op::ReportUsage(report, UsageReportOrigin::StoreWithGap) => Self::ReportGap(Borrowed(report)),
+            Op::ReportUsage(report, UsageReportOrigin::LostDataset(id)) => {
                 Self::ReportFormerUsage(Borrowed(report), *id)
             }
             Op::GiveBack(op, GiveBackScope::All) => Self::GiveBack(Borrowed(op)),
@@ -246,9 +246,9 @@ impl From<WireOp<'_>> for Op {
                 let kind = if takes_back { TopUpKind::TakeBack } else { TopUpKind::Add };
                 Self::TopUp { top_up: boxed(op), kind, expires: Some(expires) }
             }
-            WireOp::ReportUsage(op) => Self::ReportUsage(boxed(op), ReportedFrom::Store),
-            WireOp::ReportGap(op) => Self::ReportUsage(boxed(op), ReportedFrom::StoreWithGap),
-            WireOp::ReportFormerUsage(op, id) => Self::ReportUsage(boxed(op), ReportedFrom::LostDataset(id)),
+            WireOp::ReportUsage(op) => Self::ReportUsage(boxed(op), UsageReportOrigin::Store),
+            WireOp::ReportGap(op) => Self::ReportUsage(boxed(op), UsageReportOrigin::StoreWithGap),
+            WireOp::ReportFormerUsage(op, id) => Self::ReportUsage(boxed(op), UsageReportOrigin::LostDataset(id)),
             WireOp::GiveBack(op) => Self::GiveBack(boxed(op), GiveBackScope::All),
             WireOp::GiveBackCounted(op) => Self::GiveBack(boxed(op), GiveBackScope::Counted),
             WireOp::SetPolicies(op) => Self::Legacy(LegacyOp::SetPolicies(op.into_owned())),
@@ -316,9 +316,9 @@ impl Op {
     pub fn feature_level(&self) -> u32 {
         use WireOp as W;
         match W::from(self) {
-            W::Found(_, policies) => level_of_all(&policies),
-            W::SetPolicies(set) => level_of_all(&set.policies),
-            W::FoundWithWitnesses(_, _, policies) => level_of_all(&policies).max(2),
+            W::Found(_, policies) => feature_level_of_policies(&policies),
+            W::SetPolicies(set) => feature_level_of_policies(&set.policies),
+            W::FoundWithWitnesses(_, _, policies) => feature_level_of_policies(&policies).max(2),
             W::RaiseFeatureLevel(level) => level.max(2),
             W::RequestLease(_)
             | W::Join(_)
@@ -342,29 +342,29 @@ impl Op {
             | W::DescribeDataset(_)
             | W::OfferDataset(_)
             | W::TakeOver(_)
-            | W::GiveBack(_) => LIVENESS_LEASES,
+            | W::GiveBack(_) => LEVEL_LIVENESS_LEASES,
             W::SetCustomers(_) | W::TopUp(_) | W::ReportUsage(_) | W::Resize(_) => METERS,
-            W::RequestTurn(..) => TAKES_TURNS,
-            W::Recounted(_) | W::RequestKept(..) | W::NoteOrder(_) | W::AckKept(_) => SERVES_THROUGH_FAULTS,
-            W::RequestSlots(_) => LEASES_SLOTS,
-            W::TakeBack(_) | W::Restart(_) => SUBSCRIPTIONS,
-            W::RequestTokens(..) => NAMES_INCARNATIONS,
-            W::ReportFormerUsage(..) | W::ReportGap(_) => REPORTS_GAPS,
+            W::RequestTurn(..) => LEVEL_BUCKET_TURNS,
+            W::Recounted(_) | W::RequestKept(..) | W::NoteOrder(_) | W::AckKept(_) => LEVEL_ON_PARTITION,
+            W::RequestSlots(_) => LEVEL_SLIDING_LEASES,
+            W::TakeBack(_) | W::Restart(_) => LEVEL_SUBSCRIPTIONS,
+            W::RequestTokens(..) => LEVEL_REQUEST_INCARNATIONS,
+            W::ReportFormerUsage(..) | W::ReportGap(_) => LEVEL_USAGE_GAP_REPORTS,
             W::NameDatasetAfterStop(..)
             | W::ReportGaps(_)
             | W::EndGaps(_)
             | W::ReportSteadyClock(..)
             | W::SetBack(_)
-            | W::LimitUsage(_) => COUNTS_EXACTLY,
+            | W::LimitUsage(_) => LEVEL_EXACT_SINGLE_REGION,
             W::ReportAdvances(_)
             | W::Reconcile(_)
             | W::GiveBackCounted(_)
             | W::DatedTopUp(..)
-            | W::Counted(_) => KEEPS_BOOKS,
-            W::RequestShare(..) | W::Pause(_) => SHARES_LIMITS,
-            W::Erase(_) | W::ConfirmErasures(_) | W::AddUsageRow(_) => SAFE_DEFAULTS,
-            W::ReportEstimates(_) => HOLDS_ESTIMATES,
-            W::ScheduleCustomers(..) | W::MakeDueChanges => SCHEDULES_CHANGES,
+            | W::Counted(_) => LEVEL_USAGE_RECONCILIATION,
+            W::RequestShare(..) | W::Pause(_) => LEVEL_FAIR_SHARING,
+            W::Erase(_) | W::ConfirmErasures(_) | W::AddUsageRow(_) => LEVEL_SAFE_DEFAULTS,
+            W::ReportEstimates(_) => LEVEL_OPEN_ESTIMATES,
+            W::ScheduleCustomers(..) | W::MakeDueChanges => LEVEL_SCHEDULED_CHANGES,
         }
     }
 

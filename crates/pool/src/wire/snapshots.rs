@@ -22,14 +22,14 @@ use crate::advances::Advances;
 use crate::apply::PauseList;
 use crate::audit_trail::AuditTrail;
 use crate::books::Books;
-use crate::calendars::LateRegions;
+use crate::calendars::RegionsLateForZoneChange;
 use crate::cluster::Cluster;
-use crate::cluster_time::{ClockLead, WallClocks};
+use crate::cluster_time::{RegionClocksAhead, WallClocks};
 use crate::corrections::Corrections;
 use crate::credit_statements::CreditStatements;
 use crate::customers::CustomerTable;
-use crate::datasets::{DatasetNotes, Datasets};
-use crate::entry::{GatewayConfig, HOLDS_ESTIMATES, RegionId};
+use crate::datasets::{DatasetGapsAndOffers, Datasets};
+use crate::entry::{GatewayConfig, LEVEL_OPEN_ESTIMATES, RegionId};
 use crate::erasures::Erasures;
 use crate::estimates::Estimates;
 use crate::expiries::Expiries;
@@ -52,7 +52,7 @@ use crate::policies::Policies;
 use crate::resets::Resets;
 use crate::restore::Restore;
 use crate::retired::Retired;
-use crate::scheduled::AllScheduled;
+use crate::scheduled::ScheduledCustomerChanges;
 use crate::set_backs::SetBacks;
 use crate::split_corrections::SplitCorrections;
 use crate::standing::StandingV10;
@@ -73,8 +73,8 @@ impl Pool {
     /// The format to declare for a snapshot of this pool: the oldest that holds all of its state.
     #[must_use]
     pub fn snapshot_format(&self) -> u8 {
-        // Format 15 only appends what is empty below `HOLDS_ESTIMATES`, and a reader of 14 stops before it.
-        if self.cluster.feature_level() < HOLDS_ESTIMATES { 14 } else { SNAPSHOT_FORMAT }
+        // Format 15 only appends what is empty below `LEVEL_OPEN_ESTIMATES`, and a reader of 14 stops before it.
+        if self.cluster.feature_level() < LEVEL_OPEN_ESTIMATES { 14 } else { SNAPSHOT_FORMAT }
     }
 
     /// Decodes the pool from a snapshot in this `format`. `None` if the format is not supported.
@@ -197,7 +197,7 @@ struct PoolV9 {
     datasets: Datasets,
     corrections: Corrections,
     trail: AuditTrail,
-    late_regions: LateRegions,
+    late_regions: RegionsLateForZoneChange,
     gateways: Vec<GatewayConfig>,
     never_pooled: BTreeSet<u32>,
 }
@@ -222,11 +222,11 @@ struct PoolV10 {
     peaks: Peaks,
     lives: BTreeMap<RegionId, RegionLiveness>,
     standing: StandingV10,
-    lead: ClockLead,
+    lead: RegionClocksAhead,
     customers: CustomerTable,
     layouts: PolicyLayouts,
     usage: Usage,
-    dataset_notes: DatasetNotes,
+    dataset_notes: DatasetGapsAndOffers,
     given_back: GivenBack,
     retired: Retired,
     restored: BTreeSet<u32>,
@@ -325,7 +325,7 @@ struct PoolV15 {
     erasures: Erasures,
     histories: Histories,
     split_corrections: SplitCorrections,
-    scheduled: AllScheduled,
+    scheduled: ScheduledCustomerChanges,
 }
 
 impl From<PoolV15> for Pool {

@@ -77,7 +77,7 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
         assert_ne!(used(&pool), [1_000, 0]);
         let (epoch, seq) = (pool.epoch(region).0, pool.usage().last_report(region).1 + 1);
         let report = UsageReport { region, epoch, seq, periods: Vec::new(), complete_until: hour(25) };
-        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
+        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]);
     }
     assert_eq!((used(&pool), pool.advance_ids_after(None).count()), ([1_000, 0], 0));
 }
@@ -85,7 +85,7 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
 /// Like [`report`], if credit pays for `served` too, which has used `in_other`. Its window ends at an hour.
 fn report_of_both(pool: &mut Pool, [in_quota, in_other, in_credit]: [i64; 3], ends: i64) -> [i64; 3] {
     let (mut ops, other) = (totals(pool, [in_quota, in_credit], 1_000), gaps::policies().remove(0));
-    let [Op::ReportAdvances(advances), Op::ReportUsage(usage, ReportedFrom::Store)] = &mut ops[..] else {
+    let [Op::ReportAdvances(advances), Op::ReportUsage(usage, UsageReportOrigin::Store)] = &mut ops[..] else {
         unreachable!()
     };
     let window = Window { start: hour(0), end: hour(ends) };
@@ -118,7 +118,7 @@ fn a_running_quota_carries_on_what_it_could_not_repay_before_another_one_s_windo
     for region in [A, B] {
         let (epoch, seq) = (pool.epoch(region).0, pool.usage().last_report(region).1 + 1);
         let report = UsageReport { region, epoch, seq, periods: Vec::new(), complete_until: hour(13) };
-        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
+        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]);
     }
     assert_eq!(used_of_all(&pool), [free, 1_000, 1_000 - free]);
     let advance = pool.advance_ids_after(None).next().unwrap();

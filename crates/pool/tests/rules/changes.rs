@@ -68,7 +68,7 @@ fn a_request_during_a_reduction_is_served_from_the_new_pool() {
 
 #[test]
 fn a_request_for_a_timed_lease_during_a_reduction_loses_no_tokens() {
-    let mut pool = lowered(cluster_at(LIVENESS_LEASES - 1, large()));
+    let mut pool = lowered(cluster_at(LEVEL_LIVENESS_LEASES - 1, large()));
     ask(&mut pool, request(A, 1));
     assert_eq!(pool.record(BUCKET, A), None);
     settle(&mut pool);

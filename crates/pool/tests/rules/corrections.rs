@@ -70,7 +70,7 @@ fn a_correction_allows_for_what_a_settling_change_adds() {
         apply(&mut pool.0, 70_000, vec![]);
         assert!(pool.0.is_settled());
     };
-    for level in [LIVENESS_LEASES, FEATURE_LEVEL] {
+    for level in [LEVEL_LIVENESS_LEASES, FEATURE_LEVEL] {
         let mut pool = QuotaCluster::at(level, quota(1_000), 1);
         for holder in ["r0", "r1"] {
             pool.apply(given_to(holder));

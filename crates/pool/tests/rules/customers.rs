@@ -186,7 +186,7 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
         ],
     );
     for seq in [1, 2] {
-        let copy = Op::ReportUsage(as_report(report(&pool, A, seq, 90, 0)), ReportedFrom::LostDataset(lost));
+        let copy = Op::ReportUsage(as_report(report(&pool, A, seq, 90, 0)), UsageReportOrigin::LostDataset(lost));
         at(&mut pool, 13, [copy]);
     }
     assert_eq!(tell(&mut pool, 13, (A, 3), 4), [(94, false)]);
@@ -197,7 +197,7 @@ fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
     let mut pool = shop_at(LEVEL_OF_0_5_0);
     let mut gap = |hours, seq| {
         let gap =
-            Op::ReportUsage(as_report(report(&pool, A, seq, 70, hours - 1)), ReportedFrom::StoreWithGap);
+            Op::ReportUsage(as_report(report(&pool, A, seq, 70, hours - 1)), UsageReportOrigin::StoreWithGap);
         at(&mut pool, hours, [gap]);
         tell(&mut pool, hours + 1, (A, seq + 1), 70);
         pool.usage().gaps().iter().map(|gap| gap.span.start).collect::<Vec<_>>()
@@ -206,7 +206,7 @@ fn a_gap_reaches_back_to_what_was_complete_and_joins_those_that_it_overlaps() {
     assert_eq!(gap(8, 3), [Micros::ZERO], "it starts where the first ends");
     assert_eq!(gap(11, 1), [Micros::ZERO], "an overtaken report notes none");
     tell(&mut pool, 15, (A, 5), 70);
-    let late = Op::ReportUsage(as_report(report(&pool, A, 6, 70, 15)), ReportedFrom::StoreWithGap);
+    let late = Op::ReportUsage(as_report(report(&pool, A, 6, 70, 15)), UsageReportOrigin::StoreWithGap);
     at(&mut pool, 16, [late]);
     assert_eq!(
         pool.usage().gaps().iter().map(|gap| gap.span.start).collect::<Vec<_>>(),
@@ -293,7 +293,7 @@ fn an_ended_row_keeps_its_plan_until_it_is_dropped() {
     let before = pool.usage().clone();
     tell(&mut pool, 100, (A, 2), 70);
     assert_eq!(tell(&mut pool, 100, (B, 2), 5), []);
-    assert!(probes::follows_customer(&pool, &before.row(bucket(0)).unwrap()));
+    assert!(probes::shows_current_plan(&pool, &before.row(bucket(0)).unwrap()));
 }
 
 #[test]

@@ -38,7 +38,7 @@ impl Shop {
         apply(
             &mut self.0,
             1,
-            [Op::ReportUsage(Box::new(report), ReportedFrom::Store)].into_iter().chain(counted).collect(),
+            [Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)].into_iter().chain(counted).collect(),
         );
         assert_eq!(self.0.check(), Ok(()));
     }
@@ -56,7 +56,7 @@ impl Shop {
         assert_eq!(found.difference.0, 0, "the books balance");
     }
 
-    fn credit(&self) -> DatedCredit {
+    fn credit(&self) -> ExpiringCredit {
         self.0.dated_credit(bucket_of(CREDIT)).unwrap_or_default()
     }
 }
@@ -203,7 +203,7 @@ fn only_the_last_expiries_are_kept_in_detail() {
     }
     shop.at(54);
     shop.has(0, &[], 400);
-    assert_eq!(shop.credit().past().count(), DATES_MAX);
+    assert_eq!(shop.credit().past().count(), EXPIRY_DATES_MAX);
 }
 
 #[test]

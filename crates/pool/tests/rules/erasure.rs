@@ -17,7 +17,7 @@ fn erase(name: &str) -> Op {
 fn confirm(pool: &mut Pool, number: u64) {
     let report = UsageReport { periods: Vec::new(), ..*report(pool, 12, "") };
     let confirm = ConfirmErasures { region: A, epoch: report.epoch, seq: report.seq, number };
-    at(pool, 12, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store), Op::ConfirmErasures(confirm)]);
+    at(pool, 12, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store), Op::ConfirmErasures(confirm)]);
 }
 
 fn has(pool: &Pool, text: &str) -> bool {
@@ -106,8 +106,8 @@ fn a_name_is_recognized_only_whole_and_under_a_key_of_customers() {
         ("c=Acme, Inc. 2", false),
         ("abc=Acme, Inc.", false),
     ] {
-        assert_eq!(names.in_text(bucket, text), is_erased, "{text}");
+        assert_eq!(names.matches_values_text(bucket, text), is_erased, "{text}");
     }
-    let under = |key| names.in_values(bucket, &Values::of([(key, "Acme, Inc.")].into_iter()));
+    let under = |key| names.matches_bucket_values(bucket, &Values::of([(key, "Acme, Inc.")].into_iter()));
     assert_eq!([under("c"), under("model")], [true, false]);
 }

@@ -7,7 +7,7 @@ use quorate_pool::*;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::Policy;
 
-fn hear(pool: &mut Pool, hours: i64, fate: ReplicaFate) {
+fn hear(pool: &mut Pool, hours: i64, fate: ReplicaUsageOutcome) {
     let report = tell(pool, &[(7, fate)], None);
     at(pool, hours, vec![report]);
 }
@@ -47,7 +47,7 @@ fn a_lost_backlog_marks_only_what_can_wait_in_one_and_credit_not_for_ever() {
 
 #[test]
 fn a_removal_does_not_mark_the_rows_of_a_customer_who_came_after_a_gap() {
-    for (level, marks) in [(FEATURE_LEVEL, ""), (KEEPS_BOOKS, "served credit")] {
+    for (level, marks) in [(FEATURE_LEVEL, ""), (LEVEL_USAGE_RECONCILIATION, "served credit")] {
         let mut pool = shop(level);
         lose_backlog(&mut pool, 13);
         register(&mut pool, 14, "later");
@@ -61,7 +61,7 @@ fn a_removal_does_not_mark_the_rows_of_a_customer_who_came_after_a_gap() {
 fn a_removed_region_marks_rows_unless_it_has_confirmed_that_it_reported_all() {
     let all = "served strict credit";
     for (level, presume_dead, marks) in
-        [(FEATURE_LEVEL, false, ""), (FEATURE_LEVEL, true, all), (KEEPS_BOOKS, false, all)]
+        [(FEATURE_LEVEL, false, ""), (FEATURE_LEVEL, true, all), (LEVEL_USAGE_RECONCILIATION, false, all)]
     {
         let mut pool = shop(level);
         let remove = RemoveRegion { region: B, node: pool.member(B).unwrap().node, presume_dead };
@@ -104,7 +104,7 @@ fn a_gap_names_a_policy_that_has_stopped_serving_within_it() {
     let mut changed = policies();
     changed[0].on_store_failure = changed[1].on_store_failure;
     at(&mut pool, 13, set(changed));
-    hear(&mut pool, 14, ReplicaFate::Ended);
+    hear(&mut pool, 14, ReplicaUsageOutcome::Ended);
     assert_eq!(marked(&pool, 14, "acme"), "served credit");
 }
 
@@ -123,12 +123,12 @@ fn lost_data_ends_when_the_clocks_have_caught_up_and_not_when_the_member_stopped
 #[test]
 fn a_silent_replica_marks_each_new_window_until_someone_knows_its_fate() {
     for (fate, first_day) in [
-        (Some(ReplicaFate::Delivered), ""),
-        (Some(ReplicaFate::Ended), "served credit"),
+        (Some(ReplicaUsageOutcome::Delivered), ""),
+        (Some(ReplicaUsageOutcome::Ended), "served credit"),
         (None, "served credit"),
     ] {
         let mut pool = shop(FEATURE_LEVEL);
-        hear(&mut pool, 13, ReplicaFate::Silent);
+        hear(&mut pool, 13, ReplicaUsageOutcome::Silent);
         register(&mut pool, 25, "later");
         charge(&mut pool, 25, "later");
         assert_eq!(marked(&pool, 25, "later"), "served credit");
@@ -165,11 +165,11 @@ fn a_count_that_comes_after_its_window_is_final_marks_its_row() {
     for region in [A, B] {
         let (epoch, complete_until) = (pool.epoch(region).0, hour(25));
         let report = UsageReport { region, epoch, seq: 9, periods: Vec::new(), complete_until };
-        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
+        at(&mut pool, 26, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]);
     }
     let mut late = report(&pool, 12, "acme");
     late.periods[0].1[0].total = 2;
-    at(&mut pool, 27, vec![Op::ReportUsage(late, ReportedFrom::Store)]);
+    at(&mut pool, 27, vec![Op::ReportUsage(late, UsageReportOrigin::Store)]);
     assert_eq!(["acme", "other"].map(|customer| marked(&pool, 12, customer)), ["served", ""]);
 }
 

@@ -5,7 +5,7 @@ use quorate_fixtures::customers::*;
 use quorate_pool::*;
 use quorate_quota::customers::{CustomerId, CustomerTerms};
 
-fn history(pool: &Pool, name: &str) -> Vec<HistoryChange> {
+fn history(pool: &Pool, name: &str) -> Vec<CustomerHistoryEvent> {
     pool.customer_history(CustomerId::of(name)).into_iter().map(|(change, _)| change).collect()
 }
 
@@ -16,14 +16,14 @@ fn each_customer_of_a_batch_has_an_entry_that_other_customers_do_not_push_out() 
     for number in 0..1_100 {
         at(&mut pool, 12, [top_up(&number.to_string(), 1)]);
     }
-    let registered = [HistoryChange::Made(CustomerEventKind::Set(on("pro").unwrap()))];
+    let registered = [CustomerHistoryEvent::Made(CustomerEventKind::Set(on("pro").unwrap()))];
     assert_eq!([history(&pool, "first"), history(&pool, "second")], [registered.clone(), registered]);
     assert_eq!(history(&pool, "acme").len(), HISTORY_MAX);
 }
 
 #[test]
 fn a_repeat_says_so_and_has_one_entry_however_often_it_comes() {
-    for (level, says_so, entries) in [(FEATURE_LEVEL, true, 2), (KEEPS_BOOKS, false, 1)] {
+    for (level, says_so, entries) in [(FEATURE_LEVEL, true, 2), (LEVEL_USAGE_RECONCILIATION, false, 1)] {
         let mut pool = shop_at(level);
         let mut is_repeat = || {
             let outcome = apply(&mut pool, 1, vec![top_up("invoice-7", 5)]).policies;
@@ -36,7 +36,7 @@ fn a_repeat_says_so_and_has_one_entry_however_often_it_comes() {
 
 #[test]
 fn a_history_begins_with_what_the_audit_trail_had_before_the_upgrade() {
-    let mut pool = shop_at(KEEPS_BOOKS);
+    let mut pool = shop_at(LEVEL_USAGE_RECONCILIATION);
     at(&mut pool, 12, [top_up("before", 5)]);
     let before = history(&pool, "acme");
     at(&mut pool, 12, [Op::RaiseFeatureLevel(FEATURE_LEVEL), top_up("after", 5)]);

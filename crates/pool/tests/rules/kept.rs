@@ -96,10 +96,10 @@ fn what_is_kept_follows_the_policy_the_regions_and_the_store() {
             .map(|failovers| pool.lease_retention(0, BUCKET, A, failovers).all.burst.floor())
     };
     for (level, on_partition, of_two, alone) in [
-        (SAFE_DEFAULTS - 1, None, [0, 0, 0], [100, 50, 0]),
-        (SAFE_DEFAULTS, None, [50, 50, 0], [100, 50, 0]),
-        (SAFE_DEFAULTS, Some(OnPartition::Keep), [50, 50, 0], [100, 100, 0]),
-        (SAFE_DEFAULTS, Some(OnPartition::Reserve), [0, 0, 0], [0, 0, 0]),
+        (LEVEL_SAFE_DEFAULTS - 1, None, [0, 0, 0], [100, 50, 0]),
+        (LEVEL_SAFE_DEFAULTS, None, [50, 50, 0], [100, 50, 0]),
+        (LEVEL_SAFE_DEFAULTS, Some(OnPartition::Keep), [50, 50, 0], [100, 100, 0]),
+        (LEVEL_SAFE_DEFAULTS, Some(OnPartition::Reserve), [0, 0, 0], [0, 0, 0]),
     ] {
         let mut pool = cluster_at(level, Policy { on_partition, ..keeps(100) });
         assert_eq!(kept(&pool), of_two);

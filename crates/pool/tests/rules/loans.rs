@@ -50,7 +50,7 @@ fn lending() -> Pool {
 #[test]
 fn a_lender_whose_demand_returns_leases_its_loan_back() {
     let mut pool = lending();
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES - 1)]);
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LEVEL_LIVENESS_LEASES - 1)]);
     let ops = request_ops(&pool, LeaseRequest { region: B, ..high_demand(2) });
     apply(&mut pool, 10, ops);
     let ops = request_ops(&pool, high_demand(2));

@@ -31,7 +31,7 @@ fn returned_permits_go_to_a_waiting_region() {
 /// A log of 0.4.0 must replay to the record that it had.
 #[test]
 fn spare_permits_show_elsewhere_only_from_feature_level_8_on() {
-    for (level, spare) in [(EXPLAINS_SHORTAGES - 1, 0), (EXPLAINS_SHORTAGES, 3)] {
+    for (level, spare) in [(LEVEL_EXPLAINS_SHORTAGES - 1, 0), (LEVEL_EXPLAINS_SHORTAGES, 3)] {
         let mut pool = cluster_at(level, permits(10, 0, [1, 1]));
         let request = LeaseRequest {
             region: A,

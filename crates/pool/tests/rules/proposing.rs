@@ -2,7 +2,7 @@
 
 use quorate_fixtures::support::policy;
 use quorate_pool::{
-    ChangeNote, FollowGateway, OVERSHOOTS_BY_DEFAULT, Op, SERVES_THROUGH_FAULTS, SetPolicies, compress,
+    ChangeNote, FollowGateway, LEVEL_DEFAULT_OVERSHOOT, Op, LEVEL_ON_PARTITION, SetPolicies, compress,
 };
 use quorate_quota::limit::Unit;
 use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};
@@ -14,7 +14,7 @@ fn a_credit_for_several_quotas_needs_the_newest_level() {
         policies[at].then = Some("credit".into());
         quorate_fixtures::cluster::set(policies.clone())[0].level_to_propose()
     });
-    assert_eq!(levels.map(|level| level == quorate_pool::KEEPS_BOOKS), [false, true]);
+    assert_eq!(levels.map(|level| level == quorate_pool::LEVEL_USAGE_RECONCILIATION), [false, true]);
 }
 
 #[test]
@@ -25,8 +25,8 @@ fn a_change_needs_the_level_of_its_policies_in_every_form() {
     let approximate = Policy { mode: Mode::APPROXIMATE, ..plain.clone() };
     for (last, level) in [
         (plain.clone(), ChangeNote::FEATURE_LEVEL),
-        (keeping, SERVES_THROUGH_FAULTS),
-        (approximate, OVERSHOOTS_BY_DEFAULT),
+        (keeping, LEVEL_ON_PARTITION),
+        (approximate, LEVEL_DEFAULT_OVERSHOOT),
     ] {
         let mut set = SetPolicies { expected: None, policies: vec![plain.clone(); 100] };
         set.policies.push(last);

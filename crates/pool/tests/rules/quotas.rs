@@ -175,7 +175,7 @@ fn an_unused_reserve_can_be_returned_once() {
 /// A log of 0.4.0 must replay to the state that it had.
 #[test]
 fn the_former_feature_level_drops_a_return_with_the_store_s_data() {
-    let mut pool = QuotaCluster::at(RECOVERS_LOSSES - 1, quota(1_000), 1);
+    let mut pool = QuotaCluster::at(LEVEL_RECOVERS_LOST_TOKENS - 1, quota(1_000), 1);
     let (left, reserve) = (pool.left(), pool.0.limits().usable_reserve(0, A).unwrap().burst.floor());
     assert_eq!(pool.request(A, 1, -reserve, 0), Some(-reserve));
     pool.join(A, 2, 9);

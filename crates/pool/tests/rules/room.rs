@@ -32,7 +32,7 @@ impl Shop {
     fn with(level: u32, customers: impl IntoIterator<Item = String>) -> Self {
         let mut policies = quorate_config::policies::parse("p.yaml".as_ref(), POLICIES, None).unwrap();
         // A meter would raise the level.
-        policies.retain(|policy| policy.meter.is_none() || level >= KEEPS_ROOM);
+        policies.retain(|policy| policy.meter.is_none() || level >= LEVEL_ROOM_FOR_CUSTOMERS);
         let pool = live_cluster_of(policies, level, midnight(0));
         let mut shop = Self { pool, day: 0, seq: 0, buckets: 0 };
         customers.into_iter().for_each(|name| shop.register(&name));
@@ -51,11 +51,11 @@ impl Shop {
         let (epoch, complete_until) = (self.pool.epoch(region).0, midnight(self.day));
         let report = UsageReport { region, epoch, seq: self.seq, periods, complete_until };
         let limit =
-            (self.pool.cluster().feature_level() >= KEEPS_ROOM).then_some(Op::LimitUsage(ROWS_MAX as u32));
+            (self.pool.cluster().feature_level() >= LEVEL_ROOM_FOR_CUSTOMERS).then_some(Op::LimitUsage(ROWS_MAX as u32));
         apply(
             &mut self.pool,
             1,
-            limit.into_iter().chain([Op::ReportUsage(Box::new(report), ReportedFrom::Store)]).collect(),
+            limit.into_iter().chain([Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]).collect(),
         );
     }
 
@@ -105,7 +105,7 @@ fn names(prefix: &str, count: usize) -> Vec<String> {
 
 #[test]
 fn strangers_push_out_only_the_rows_of_strangers() {
-    let mut shop = Shop::with(KEEPS_ROOM, names("paying", 30));
+    let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS, names("paying", 30));
     let (free, paying) = (shop.call("own", names("free", 150)), shop.call("own", names("paying", 30)));
     assert_eq!((shop.kept(&free), shop.kept(&paying)), ((100, 100), (30, 0)));
 
@@ -117,7 +117,7 @@ fn strangers_push_out_only_the_rows_of_strangers() {
 
 #[test]
 fn a_name_that_is_registered_later_keeps_its_row() {
-    let mut shop = Shop::with(KEEPS_ROOM, []);
+    let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS, []);
     let free = shop.call("own", names("free", 100));
     shop.register("free-0");
     shop.count("own", &free[..1]);
@@ -128,7 +128,7 @@ fn a_name_that_is_registered_later_keeps_its_row() {
 
 #[test]
 fn endless_further_keys_leave_room_for_other_customers() {
-    let mut shop = Shop::with(KEEPS_ROOM, ["greedy".into(), "modest".into()]);
+    let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS, ["greedy".into(), "modest".into()]);
     let mut modest = Vec::new();
     for day in 0..6 {
         let greedy = shop.call("users", vec!["greedy".to_owned(); 1_000]);
@@ -143,7 +143,7 @@ fn endless_further_keys_leave_room_for_other_customers() {
 
 #[test]
 fn customers_lose_their_oldest_windows_at_twice_the_limit() {
-    let mut shop = Shop::with(KEEPS_ROOM, names("paying", 80));
+    let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS, names("paying", 80));
     let mut days = Vec::new();
     for _ in 0..3 {
         days.push(shop.call("own", names("paying", 80)));
@@ -155,14 +155,14 @@ fn customers_lose_their_oldest_windows_at_twice_the_limit() {
 
 #[test]
 fn meters_lose_rows_before_any_limit_does() {
-    let mut shop = Shop::with(KEEPS_ROOM, names("paying", 20));
+    let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS, names("paying", 20));
     let metered = [shop.call("meter", names("free", 120)), shop.call("meter", names("paying", 20))];
     assert_eq!(metered.each_ref().map(|rows| shop.kept(rows)), [(100, 100), (20, 0)]);
     let billed = shop.call("own", names("free", 100));
     assert_eq!((shop.kept(&billed), shop.kept(&metered.concat())), ((100, 0), (0, 0)));
 
     // A row that comes back says that others are missing.
-    let mut shop = Shop::with(KEEPS_ROOM, names("paying", 20));
+    let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS, names("paying", 20));
     let metered = shop.call("meter", names("paying", 20));
     shop.call("own", names("free", 81));
     shop.count("meter", &metered[..3]);
@@ -172,7 +172,7 @@ fn meters_lose_rows_before_any_limit_does() {
 #[test]
 fn the_log_of_an_earlier_release_keeps_one_period_for_all() {
     let table = |registered: Vec<String>| {
-        let mut shop = Shop::with(KEEPS_ROOM - 1, registered);
+        let mut shop = Shop::with(LEVEL_ROOM_FOR_CUSTOMERS - 1, registered);
         shop.call("own", names("paying", 150));
         assert_eq!(shop.pool.usage().size(), 150);
         postcard::to_stdvec(shop.pool.usage()).unwrap()
@@ -184,5 +184,5 @@ fn the_log_of_an_earlier_release_keeps_one_period_for_all() {
 fn the_limit_is_encoded_as_it_was_frozen() {
     let frozen = include_bytes!("../../../../tests/formats/limit-usage.bin");
     assert_eq!(postcard::to_stdvec(&Op::LimitUsage(30_000_000)).unwrap(), frozen);
-    assert_eq!(Op::LimitUsage(1).level_to_propose(), KEEPS_ROOM);
+    assert_eq!(Op::LimitUsage(1).level_to_propose(), LEVEL_ROOM_FOR_CUSTOMERS);
 }

@@ -16,7 +16,7 @@ fn terms(pool: &Pool) -> Option<CustomerTerms> {
     pool.customers().get(CustomerId::of("acme"))?.terms.clone()
 }
 
-fn history(pool: &Pool) -> Vec<HistoryChange> {
+fn history(pool: &Pool) -> Vec<CustomerHistoryEvent> {
     pool.customer_history(CustomerId::of("acme")).into_iter().map(|(change, _)| change).collect()
 }
 
@@ -85,7 +85,7 @@ fn a_change_by_hand_cancels_only_what_is_scheduled_for_its_fields() {
     at(&mut pool, 12, [change([("acme", None, on("pro"))])]);
     assert_eq!(pool.scheduled().count(), 2);
     at(&mut pool, 12, [change([("acme", None, Some(CustomerTerms::default()))])]);
-    let HistoryChange::Made(CustomerEventKind::Cancelled(lost)) = &history(&pool)[0] else { panic!() };
+    let CustomerHistoryEvent::Made(CustomerEventKind::Cancelled(lost)) = &history(&pool)[0] else { panic!() };
     assert_eq!((&lost.settings[..], pool.scheduled().count()), (&[plan("pro")][..], 1));
     assert_eq!(at(&mut pool, 12, [stale]), Some(Err(CustomerRefusal::Conflict)));
 }

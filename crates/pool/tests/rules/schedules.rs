@@ -60,7 +60,7 @@ fn a_region_that_joins_or_dies_moves_shares_only_if_they_are_given_back() {
 
 #[test]
 fn a_window_that_was_capped_before_the_upgrade_keeps_its_caps() {
-    let mut pool = cluster(LIVENESS_LEASES, quota(1_200));
+    let mut pool = cluster(LEVEL_LIVENESS_LEASES, quota(1_200));
     apply(&mut pool, 1, set(vec![weighed([2, 1, 1], split(1_200))]));
     settle(&mut pool);
     apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
@@ -72,7 +72,7 @@ fn a_window_that_was_capped_before_the_upgrade_keeps_its_caps() {
 #[test]
 fn a_window_whose_size_alone_changed_before_the_upgrade_keeps_its_layout() {
     for size in [120, 12_000] {
-        let mut pool = cluster(LIVENESS_LEASES, quota(size));
+        let mut pool = cluster(LEVEL_LIVENESS_LEASES, quota(size));
         apply(&mut pool, 1, set(vec![quota(1_200)]));
         settle(&mut pool);
         apply(&mut pool, 1, [vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)], set(vec![split(1_200)])].concat());

@@ -125,7 +125,7 @@ fn idle_ones_end_after_hours_or_when_memory_is_short() {
         let mut pool = pool.clone();
         apply(&mut pool, idle.0 / 1_000, vec![]);
         for _ in 0..4 {
-            let ask = saves_memory.then_some(StandingAsk { region: B, is_awaited: true, saves_memory });
+            let ask = saves_memory.then_some(StandingAllotmentRequest { region: B, is_awaited: true, saves_memory });
             let other = OpenWindow { policy: 0, name: BucketId([1; 16]), start: Micros::ZERO, ask };
             apply(&mut pool, 0, vec![Op::OpenWindow(other)]);
             live(&mut pool, 40, &[A, B]);
@@ -172,7 +172,7 @@ fn they_are_sized_for_the_last_override_without_top_ups_and_fit_any_later_one() 
 
 #[test]
 fn a_sized_policy_has_none_until_the_upgrade_is_finished() {
-    let mut pool = live_cluster_at(LIVENESS_LEASES, Policy { on_partition: None, ..overridable() });
+    let mut pool = live_cluster_at(LEVEL_LIVENESS_LEASES, Policy { on_partition: None, ..overridable() });
     ask(&mut pool, A, false);
     assert_eq!(pool.ledgers().bytes(), 0);
     let clock = Op::ReportClock { report: ClockReport { region: A, wall_clock: NOON }, set_backs: None };

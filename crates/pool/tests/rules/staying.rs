@@ -83,7 +83,7 @@ fn they_end_sooner_once_nobody_can_use_the_lost_data() {
     let asks =
         [None, Some(LeaseRequest { epoch: 2, want: Tokens::ZERO, ..request(A, 1) }), Some(request(B, 1))];
     for (level, meanwhile) in
-        [KEEPS_BOOKS - 1, KEEPS_BOOKS].into_iter().flat_map(|l| asks.clone().map(|ask| (l, ask)))
+        [LEVEL_USAGE_RECONCILIATION - 1, LEVEL_USAGE_RECONCILIATION].into_iter().flat_map(|l| asks.clone().map(|ask| (l, ask)))
     {
         let mut pool = live_cluster_of(vec![limit(100, 100, 0)], level, Micros::seconds(1_800_000_000));
         ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
@@ -96,7 +96,7 @@ fn they_end_sooner_once_nobody_can_use_the_lost_data() {
             live(&mut pool, seconds, &[A, B]);
             pool.free(0, BUCKET, pool.raft_time()).floor()
         });
-        assert_eq!(free, [0, if level == KEEPS_BOOKS { 100 } else { 0 }], "{level}, {meanwhile:?}");
+        assert_eq!(free, [0, if level == LEVEL_USAGE_RECONCILIATION { 100 } else { 0 }], "{level}, {meanwhile:?}");
     }
 }
 
@@ -140,7 +140,7 @@ fn a_region_counts_what_another_holds_unspent() {
 fn the_floor_comes_with_a_version_that_settles() {
     let small = policy("p", 10, Unit::Second, 20, Mode::Strict, Reserve::default());
     let mut pool = cluster(vec![small]);
-    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LEVEL_LIVENESS_LEASES)]);
     assert_eq!((pool.version(), usable(&pool, A).1), (2, 0), "the pool shrinks first");
     apply(&mut pool, 0, vec![ack(A, 2), ack(B, 2)]);
     apply(&mut pool, 11_000, Vec::new());
@@ -165,7 +165,7 @@ fn only_a_default_reserve_with_room_for_three_requests_gets_a_floor() {
 #[test]
 fn the_pool_fits_the_limit_that_holds_once_the_largest_version_has_settled() {
     let mut pool = cluster(vec![limit(1_000, 1_000, 0)]);
-    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
+    apply(&mut pool, 0, vec![Op::RaiseFeatureLevel(LEVEL_LIVENESS_LEASES)]);
     apply(&mut pool, 0, set(vec![limit(100, 100, 80)]));
     apply(&mut pool, 0, set(vec![limit(100, 100, 0)]));
     assert_eq!(pool.free(0, BUCKET, pool.raft_time()), Tokens::whole(20), "regions may stay at version 2");

@@ -40,7 +40,7 @@ fn only_quick_buckets_of_a_sole_region_go_without_a_pool() {
     assert_eq!(unpooled(&founded(FEATURE_LEVEL, 1)), ["quick", "sold"]);
     assert_eq!(unpooled(&founded(FEATURE_LEVEL, 2)), [""; 0]);
 
-    let mut upgraded = founded(COUNTS_EXACTLY - 1, 1);
+    let mut upgraded = founded(LEVEL_EXACT_SINGLE_REGION - 1, 1);
     apply(&mut upgraded, 1, vec![Op::RaiseFeatureLevel(FEATURE_LEVEL)]);
     assert_eq!(unpooled(&upgraded), [""; 0]);
     apply(&mut upgraded, 1, set(policies()));

@@ -101,7 +101,7 @@ fn no_entry_works_more_than_a_step() {
 
 #[test]
 fn below_feature_level_10_one_entry_does_all() {
-    let mut pool = pool_of(MANY, KEEPS_BOOKS - 1);
+    let mut pool = pool_of(MANY, LEVEL_USAGE_RECONCILIATION - 1);
     assert_eq!(lose(&mut pool, 13).len(), 1);
     let ops = by_operator(&pool);
     assert_eq!(walk(&mut pool, ops, |_| {}).len(), 1);

@@ -268,10 +268,10 @@ fn a_quota_that_returns_in_another_mode_goes_on_unless_the_last_release_removed_
             pool.limits().capped_reserve(id, B, None).is_some(),
         )
     };
-    assert_eq!(share_after(LIVENESS_LEASES, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
-    assert_eq!(share_after(LIVENESS_LEASES - 1, &[A, B, C]), (20, false));
+    assert_eq!(share_after(LEVEL_LIVENESS_LEASES, &[A, B, C]), (1, true), "B keeps its reserve, and no more");
+    assert_eq!(share_after(LEVEL_LIVENESS_LEASES - 1, &[A, B, C]), (20, false));
     assert_eq!(
-        share_after(LIVENESS_LEASES - 1, &[A, B]),
+        share_after(LEVEL_LIVENESS_LEASES - 1, &[A, B]),
         (0, true),
         "C may still spend under the old policy"
     );
@@ -361,7 +361,7 @@ fn the_pool_knows_whether_a_capped_quota_has_had_a_pool() {
     let add = |name: &str| vec![Op::AddRegion(AddRegion { name: name.into(), previous: 0 })];
     let split = || vec![Policy { mode: Mode::Split, ..quota(90, 50) }];
     let mut pool = cluster(split());
-    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LIVENESS_LEASES)]);
+    apply(&mut pool, 1, vec![Op::RaiseFeatureLevel(LEVEL_LIVENESS_LEASES)]);
     apply(&mut pool, 1, add("r3"));
     assert!(pool.limits().was_never_pooled(0));
     for change in [set(vec![quota(90, 50)]), set(split()), add("r4")] {

@@ -230,7 +230,7 @@ impl Wal {
         tokio::select! {
             biased;
             synced = synced => synced.map_err(io::Error::other),
-            abandoned = self.disk.log_abandoned() => abandoned,
+            abandoned = self.disk.wait_for_permanent_log_failure() => abandoned,
         }
     }
 

@@ -22,7 +22,7 @@ use quorate_pool::{
     GatewayConfig, GiveBack, GiveBackScope, Join, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
     NameDataset, OfferDataset, Op, OpenWindow, PolicyOutcome, RateRequest, Recounted, RegionId, RemoveRegion,
     RenewLiveness, ResetBucket, ResetNote, ResetRefusal, SetBucket, SetPolicies, SlotRequest, Stamp,
-    StandingAsk, TakeOver, TakeReset, TurnBooking, WindowLeaseRequest,
+    StandingAllotmentRequest, TakeOver, TakeReset, TurnBooking, WindowLeaseRequest,
 };
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{BucketId, Forecast, RateAndBurst};
@@ -356,7 +356,7 @@ fn turns() -> Vec<Op> {
 fn tokens() -> Vec<Op> {
     let request = RateRequest { request: lease_request(), ..RateRequest::default() };
     let held_in = Some(quorate_quota::bucket::Incarnation::numbered(7));
-    let terms = quorate_pool::RateTerms {
+    let terms = quorate_pool::TokenLeaseOptions {
         held_in,
         keeping: LeaseRetention::default(),
         booking: Some(TurnBooking::Same),
@@ -381,7 +381,7 @@ fn staying_leases() -> Vec<Op> {
             policy: 3,
             name: BucketId([8; 16]),
             start: sent,
-            ask: Some(StandingAsk { region: RegionId(1), is_awaited: true, saves_memory: false }),
+            ask: Some(StandingAllotmentRequest { region: RegionId(1), is_awaited: true, saves_memory: false }),
         }),
     ];
     assert!(ops.iter().all(|op| op.feature_level() == 6));

@@ -178,7 +178,7 @@ impl VoteCall {
     /// Converts this call into openraft's request. The call does not say which leader is handing over, so the
     /// voter assumes the one that it `follows`. At worst a late call causes an election, which is safe
     /// because no read relies on the leader's lease.
-    pub fn for_voter(self, follows: Vote) -> VoteRequest<TypeConfig> {
+    pub fn into_vote_request(self, follows: Vote) -> VoteRequest<TypeConfig> {
         let Self { vote, last_log_id, leadership_transfer } = self;
         VoteRequest { vote, last_log_id, leadership_transfer_from: leadership_transfer.then_some(follows) }
     }

@@ -71,7 +71,7 @@ impl UsageReports {
             self.eraser.next_at = if self.eraser.done.is_some() { now } else { now + SEARCH_AGAIN_AFTER };
         }
         let (core, pool) = (region.core(), region.pool());
-        let first = pool.erasures().first_due_in(me);
+        let first = pool.erasures().first_unconfirmed_erasure(me);
         self.eraser.done.take_if(|done| done.session != session || first.is_none_or(|of| of > done.number));
         if first.is_none() || region.epoch().is_none() || !self.eraser.running.is_empty() {
             return;
@@ -84,7 +84,7 @@ impl UsageReports {
             return;
         }
         let Some(names) = pool.erasures().due_in(me).filter(|_| now >= self.eraser.next_at) else { return };
-        let (number, known) = (pool.erasures().last(), pool.erasures().buckets_due_in(me).collect());
+        let (number, known) = (pool.erasures().last(), pool.erasures().buckets_to_erase_in(me).collect());
         drop(pool);
         // Charges that daemons still hold in memory contain the name too. Replicas send theirs soon after an
         // outage.
@@ -107,7 +107,7 @@ impl UsageReports {
         ErasureSearch { names, number, .. }: ErasureSearch,
         now: Micros,
     ) {
-        self.copies.erase(|bucket, label| names.in_label(bucket, label));
+        self.copies.erase(|bucket, label| names.matches_usage_label(bucket, label));
         let dataset = ReportedDataset::Store { dataset_id: session.dataset_id, gap: None };
         self.report(region, (me, epoch), session, (dataset, Vec::new(), now), Micros::ZERO, now);
         let confirm = ConfirmErasures { region: me, epoch, seq: self.seq, number };
@@ -131,7 +131,7 @@ async fn delete(
             let count = |bucket| StoredCount { bucket, total: 0, label: Bytes::new() };
             return store.mark_counts(known.into_iter().map(count).collect(), CountStatus::Erased).await;
         };
-        counts.retain(|count| names.in_label(count.bucket, &count.label));
+        counts.retain(|count| names.matches_usage_label(count.bucket, &count.label));
         if !counts.is_empty() {
             store.mark_counts(counts, CountStatus::Erased).await?;
         }
@@ -139,5 +139,5 @@ async fn delete(
         // The embedded store answers at once, and leases must not wait for all of its pages.
         tokio::task::yield_now().await;
     }
-    store.erase_former_counts(&|label| names.in_label(BucketId::default(), label)).await
+    store.erase_former_counts(&|label| names.matches_usage_label(BucketId::default(), label)).await
 }

@@ -7,7 +7,7 @@ use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_with_report};
 use quorate_clock as clock;
-use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaFate, ReportedFrom, UsageReport};
+use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaUsageOutcome, UsageReportOrigin, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
@@ -46,7 +46,7 @@ pub(crate) struct GapReports {
 struct SentGaps {
     id: ReportId,
     at: Micros,
-    fates: Vec<(u64, ReplicaFate)>,
+    fates: Vec<(u64, ReplicaUsageOutcome)>,
     recovered: Option<u64>,
 }
 
@@ -192,7 +192,7 @@ impl GapReports {
         usage.copies.follow(dataset_id, (epoch, seq), counts.iter().map(|count| (count.bucket, count.total)));
         Some(ops_with_report(
             region,
-            Op::ReportUsage(Box::new(report), ReportedFrom::LostDataset(dataset_id)),
+            Op::ReportUsage(Box::new(report), UsageReportOrigin::LostDataset(dataset_id)),
             (dataset_id, &counts),
             None,
         ))

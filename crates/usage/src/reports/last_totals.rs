@@ -6,7 +6,7 @@
 
 use super::of_replicas::ReplicaUsage;
 use bytes::Bytes;
-use quorate_pool::COUNTS_EXACTLY;
+use quorate_pool::LEVEL_EXACT_SINGLE_REGION;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::estimates::EstimateLabel;
@@ -118,7 +118,7 @@ impl LastTotals {
         let (core, store) = (region.core(), region.session_store());
         let is_ready = {
             let pool = region.pool();
-            pool.cluster().feature_level() >= COUNTS_EXACTLY
+            pool.cluster().feature_level() >= LEVEL_EXACT_SINGLE_REGION
                 && region.id().is_some_and(|me| !pool.awaits_recount(me))
         };
         let is_single = !store.can_fail_over() && !store.hides_failovers();

@@ -5,7 +5,7 @@
 //! has ended with usage, or has delivered all of it. A *gap* is a record in the log that usage may be
 //! missing.
 
-use quorate_pool::ReplicaFate;
+use quorate_pool::ReplicaUsageOutcome;
 use quorate_quota::amount::Micros;
 use quorate_store::resend::Answers;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub struct ReplicaUsage {
 struct ReplicaUsageState {
     /// What became of replicas that may have held usage, as far as the log has yet to hear it. The key is the
     /// replica's id on the unbilled list.
-    unreported_fates: BTreeMap<u64, ReplicaFate>,
+    unreported_fates: BTreeMap<u64, ReplicaUsageOutcome>,
     /// The replicas for which the log records possibly missing usage, by their ids on the unbilled list, and
     /// whether that record is still open-ended.
     gaps_in_log: BTreeMap<u64, bool>,
@@ -53,7 +53,7 @@ enum Departure {
 /// The methods for the task that serves the replicas.
 impl ReplicaUsage {
     /// Queues for the log what became of the replica with this `entry` on the unbilled list.
-    pub fn report_fate(&self, entry: u64, fate: ReplicaFate) {
+    pub fn report_fate(&self, entry: u64, fate: ReplicaUsageOutcome) {
         self.state().unreported_fates.insert(entry, fate);
     }
 
@@ -115,11 +115,11 @@ impl ReplicaUsage {
 
 /// The methods for the lease loop.
 impl ReplicaUsage {
-    pub(super) fn unreported_fates(&self) -> Vec<(u64, ReplicaFate)> {
+    pub(super) fn unreported_fates(&self) -> Vec<(u64, ReplicaUsageOutcome)> {
         self.state().unreported_fates.iter().map(|(entry, fate)| (*entry, *fate)).collect()
     }
 
-    pub(super) fn confirm(&self, told: &[(u64, ReplicaFate)]) {
+    pub(super) fn confirm(&self, told: &[(u64, ReplicaUsageOutcome)]) {
         self.state().unreported_fates.retain(|entry, fate| !told.contains(&(*entry, *fate)));
     }
 

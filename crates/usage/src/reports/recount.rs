@@ -6,7 +6,7 @@
 use super::by_period;
 use super::pace::{COUNTS_USUAL, keep_within_budget};
 use quorate_clock as clock;
-use quorate_pool::{Op, Recounted, ReportedFrom, UsageReport};
+use quorate_pool::{Op, Recounted, UsageReportOrigin, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, UsageLabel};
@@ -79,7 +79,7 @@ impl Recount {
         self.sent = Some(SentRecount { seq, at: now, end_position });
         let periods = by_period(&region.pool(), &counts);
         let report = UsageReport { region: me, epoch, seq, periods, complete_until: Micros::ZERO };
-        Some((Op::ReportUsage(Box::new(report), ReportedFrom::Store), counts))
+        Some((Op::ReportUsage(Box::new(report), UsageReportOrigin::Store), counts))
     }
 }
 

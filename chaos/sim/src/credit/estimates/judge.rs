@@ -15,7 +15,7 @@ use super::super::{Conditions, HOUR, KEY, POLICIES};
 use super::Customer;
 use super::call::Call;
 use quorate_limiter::calls;
-use quorate_pool::DatedCredit;
+use quorate_pool::ExpiringCredit;
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::CustomerId;
 use std::fmt::Write as _;
@@ -37,7 +37,7 @@ pub async fn close(conditions: &Conditions, customer: &Customer<'_>) -> Option<S
     let ([least, most], abandoned) = (sum(|call| call.confirmed), sum(Call::abandoned));
     let bills = |of: fn(&Row) -> i64| [of(&quota) + of(&credit), of(&meter)];
     let dated = world.bound.with_pool(|pool| pool.dated_credits(CustomerId::of(name)).next());
-    let expired = dated.as_ref().map_or(0, DatedCredit::expired);
+    let expired = dated.as_ref().map_or(0, ExpiringCredit::expired);
     let is_abandoned_right = |tokens: &i64| (abandoned[0]..=abandoned[1]).contains(tokens);
     let left = |size: i64, row: Row| (size - row.used - row.withheld.max(0)).max(0);
     let rest = left(offer.quota, quota) + left(offer.bought, credit);

@@ -2,7 +2,7 @@
 //! unbalanced if an audit finds that its balance differs from its limit less its usage.
 
 use crate::Admin;
-use quorate_pool::{KEEPS_BOOKS, Pool, Statement, WithheldBy};
+use quorate_pool::{LEVEL_USAGE_RECONCILIATION, Pool, Statement, WithheldBy};
 use quorate_quota::amount::Tokens;
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ impl BlockerCache {
 }
 
 fn blocker_of(pool: &Pool, policy: u32) -> Option<AuditBlocker> {
-    if pool.cluster().feature_level() < KEEPS_BOOKS {
+    if pool.cluster().feature_level() < LEVEL_USAGE_RECONCILIATION {
         return Some(AuditBlocker::Upgrade);
     }
     (!pool.may_reconcile(policy)).then(|| {

@@ -2,7 +2,7 @@ use super::*;
 use crate::testing::parse_policies;
 use quorate_fixtures::cluster::{A, apply, live_cluster_of};
 use quorate_pool::probes::take_work;
-use quorate_pool::{FEATURE_LEVEL, Op, ReportedFrom, UsageCount, UsageReport};
+use quorate_pool::{FEATURE_LEVEL, Op, UsageReportOrigin, UsageCount, UsageReport};
 use quorate_quota::customers::{Adjustment, Customer, CustomerTerms, EntryChange};
 use quorate_quota::usage::{UsagePeriod, Values};
 use std::ops::Range;
@@ -59,7 +59,7 @@ fn snapshot(numbers: Range<u64>, policies: &[Arc<Policy>]) -> CustomerSnapshot {
     let mut pool = live_cluster_of(policies.iter().map(|of| Policy::clone(of)).collect(), FEATURE_LEVEL, NOW);
     let (rows, epoch) = (periods.len(), pool.epoch(A).0);
     let report = UsageReport { region: A, epoch, seq: 1, periods, complete_until: Micros::ZERO };
-    apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
+    apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]);
     assert_eq!(pool.usage().size(), rows);
     CustomerSnapshot { customer_map, usage: pool.usage().clone(), redaction, now: NOW }
 }

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
     use quorate_fixtures::cluster::{A, apply, live_cluster_of};
     use quorate_pool::probes::take_work;
-    use quorate_pool::{FEATURE_LEVEL, Op, ReportedFrom, Usage, UsageCount, UsageReport};
+    use quorate_pool::{FEATURE_LEVEL, Op, UsageReportOrigin, Usage, UsageCount, UsageReport};
     use quorate_quota::amount::Micros;
     use quorate_quota::calendar::Window;
     use quorate_quota::usage::{UsagePeriod, Values};
@@ -183,7 +183,7 @@ mod tests {
         let mut pool = live_cluster_of(Vec::new(), FEATURE_LEVEL, NOW);
         let (periods, epoch) = (vec![(period, (0..6 * CUSTOMERS).map(count).collect())], pool.epoch(A).0);
         let report = UsageReport { region: A, epoch, seq: 1, periods, complete_until: Micros::ZERO };
-        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), ReportedFrom::Store)]);
+        apply(&mut pool, 1, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]);
         pool.usage().clone()
     }
 

@@ -67,13 +67,13 @@ impl BucketHour {
     }
 
     pub fn has(&self, names: &ErasedNames) -> bool {
-        self.peaks.values().any(|peak| names.in_hashes(peak.bucket, peak.label.hashes()))
-            || self.named().any(|(_, count)| names.in_hashes(count.bucket, count.label.hashes()))
+        self.peaks.values().any(|peak| names.matches_hashed_values(peak.bucket, peak.label.hashes()))
+            || self.named().any(|(_, count)| names.matches_hashed_values(count.bucket, count.label.hashes()))
     }
 
     pub fn erase(&mut self, names: &ErasedNames) {
-        self.peaks.retain(|_, peak| !names.in_hashes(peak.bucket, peak.label.hashes()));
-        let erased = self.named().filter(|(_, count)| names.in_hashes(count.bucket, count.label.hashes()));
+        self.peaks.retain(|_, peak| !names.matches_hashed_values(peak.bucket, peak.label.hashes()));
+        let erased = self.named().filter(|(_, count)| names.matches_hashed_values(count.bucket, count.label.hashes()));
         let erased = Vec::from_iter(erased.map(|(cause, _)| cause));
         erased.iter().for_each(|cause| self.drop_name(*cause));
     }
