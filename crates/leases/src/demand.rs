@@ -116,7 +116,7 @@ impl<'a> BatchPlanner<'a> {
         tracked.borrower.observe(now, sample.cost, sample.largest, core.replicas().demand_lag());
         self.observe_shares(tracked, &sample);
         tracked.borrower.add_refund(sample.refunded);
-        if tracked.demand.take_doubt() {
+        if tracked.demand.take_level_doubt() {
             tracked.borrower.doubt_level();
         }
         if sample.cost.is_positive() {
@@ -230,7 +230,7 @@ impl<'a> BatchPlanner<'a> {
         let pending_fill = self.resets.pending_fill(pool, &bucket, me, epoch);
         let queued = sample.queued + sample.denied;
         // A request that waits for another bucket is queued here too, although this bucket had enough for it.
-        let largest_unfit = tracked.demand.take_largest_unfit().unwrap_or(queued);
+        let largest_unfit = tracked.demand.take_largest_denied_cost().unwrap_or(queued);
         let state = BorrowerInput {
             pool,
             policy: tracked.demand.policy,

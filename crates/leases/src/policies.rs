@@ -162,7 +162,7 @@ impl PolicyActivation {
         let store_ahead = region.store().now() - clock::now();
         let is_news = !awaits_store && (before.awaits_store || before.version != version);
         if let Some(noted) = self.absent.histories(version).filter(|_| is_news) {
-            policies.iter_mut().for_each(|policy| noted.hand_to(policy, store_ahead));
+            policies.iter_mut().for_each(|policy| noted.restore_versions_of(policy, store_ahead));
         }
         let (customer_map, layouts) =
             (pool.customers().clone(), Arc::new(pool.usable_layouts().into_owned()));

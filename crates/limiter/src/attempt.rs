@@ -66,7 +66,7 @@ pub async fn first<S: Store>(
 async fn await_meters(core: &Core, store: &impl Store, lines: &[Line<'_>]) {
     for line in lines.iter().filter(|line| line.is_meter()) {
         if let Some(bucket) = usage::refunded_after_loss(core, store, line) {
-            Box::pin(core.pool().refresh(line.policy.id, bucket, look::BUDGET_AGE_MAX)).await;
+            Box::pin(core.pool().refresh(line.policy.id, bucket, look::LONG_QUOTA_LEVEL_AGE_MAX)).await;
         }
     }
 }

@@ -208,7 +208,7 @@ async fn deliver(
     report: &mut BacklogCall,
     lacked_room: &AtomicBool,
 ) -> Result<Delivery, StoreError> {
-    if lacks_charges(core, store, report).await? && may_wait(report) {
+    if refund_precedes_charge(core, store, report).await? && may_wait(report) {
         return Ok(Delivery::Waiting);
     }
     let (for_pool, costs): (Vec<_>, Vec<_>) =
@@ -225,7 +225,7 @@ async fn deliver(
             return Ok(Delivery::Done);
         }
         let active = core.active();
-        let lines = Order::of(as_reports(core, &active, &report.costs)?).lines;
+        let lines = Order::of(deferred_costs_as_charges(core, &active, &report.costs)?).lines;
         outcome = settle_lost::settle(core, store, (&lines, report.step), SettlementOrigin::Backlog).await?;
     }
     if report.step.action == ReceiptAction::Settle
@@ -246,12 +246,12 @@ fn may_wait(report: &mut BacklogCall) -> bool {
 
 /// Whether the report refunds more than the store shows as spent. The store would drop that part, although
 /// the original charge may still be in another daemon's backlog.
-async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) -> Result<bool, StoreError> {
+async fn refund_precedes_charge(core: &Core, store: &impl Store, report: &BacklogCall) -> Result<bool, StoreError> {
     if report.refunds().next().is_none() || !core.replicas().are_expected() {
         return Ok(false);
     }
     let active = core.active();
-    let refunds = Order::of(as_reports(core, &active, &report.costs)?).lines;
+    let refunds = Order::of(deferred_costs_as_charges(core, &active, &report.costs)?).lines;
     let mut read = Order { lines: refunds.iter().map(Line::as_reading).collect(), ..Order::of([]) };
     attempt::first_of_any_order(core, store, &mut read).await?;
     let lacks_room = |(at, refund): (usize, &Line<'_>)| {
@@ -264,7 +264,7 @@ async fn lacks_charges(core: &Core, store: &impl Store, report: &BacklogCall) ->
 
 /// Turns backlog costs into unconditional charges under the `active` policies. Costs whose policy has been
 /// removed are left out.
-fn as_reports<'a>(
+fn deferred_costs_as_charges<'a>(
     core: &Core,
     active: &'a ActivePolicies,
     costs: &[DeferredCost],
@@ -300,7 +300,7 @@ async fn send(
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
     let active = core.active();
-    let order = attempt::report(core, store, as_reports(core, &active, costs)?, step).await?;
+    let order = attempt::report(core, store, deferred_costs_as_charges(core, &active, costs)?, step).await?;
     for cost in costs.iter().filter(|_| !order.is_skipped()) {
         let debt = cost.plan.clone().map(|plan| PlanDebt::deferred(*plan, cost.charge.cost));
         debt.into_iter().for_each(|debt| core.plan_debts().add(debt));

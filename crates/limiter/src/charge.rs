@@ -64,10 +64,10 @@ pub struct Portion {
     pub payer_state: PayerState,
     /// Whether the cost is a refund that could not be divided because the store failed. No `on_store_failure`
     /// serves such a refund.
-    pub is_undivided: bool,
+    pub is_undivided_refund: bool,
     /// For credit: whether it later pays any debt that this charge leaves on its quotas. That is so only if
     /// the quotas are charged unconditionally and the credit has a balance.
-    pub backs_plan: bool,
+    pub covers_quota_debt: bool,
     /// For a quota in a settlement: the original request's window and quota, if that window has ended.
     pub ended: Option<Box<PaidFor>>,
     /// For credit: the id and lifetime of the store's counter of what the credit has paid in its quotas'
@@ -154,15 +154,15 @@ impl<'a> LineCharge<'a> {
     }
 
     /// Whether this is a refund that a store failure kept from being divided between quota and credit. See
-    /// [`Portion::is_undivided`].
-    pub fn is_undivided(&self) -> bool {
-        self.portion.as_ref().is_some_and(|portion| portion.is_undivided)
+    /// [`Portion::is_undivided_refund`].
+    pub fn is_undivided_refund(&self) -> bool {
+        self.portion.as_ref().is_some_and(|portion| portion.is_undivided_refund)
     }
 
     /// Whether this credit later pays any debt that the charge leaves on its quotas. See
-    /// [`Portion::backs_plan`].
-    pub fn backs_plan(&self) -> bool {
-        self.portion.as_ref().is_some_and(|portion| portion.backs_plan)
+    /// [`Portion::covers_quota_debt`].
+    pub fn covers_quota_debt(&self) -> bool {
+        self.portion.as_ref().is_some_and(|portion| portion.covers_quota_debt)
     }
 
     pub fn is_credit(&self) -> bool {
@@ -248,12 +248,12 @@ impl<'a> LineCharge<'a> {
 
     /// Whether the cost is kept and charged later if the store fails.
     pub fn is_deferrable(&self) -> bool {
-        self.is_counted_later() && self.policy.policy.permits().is_none()
+        self.is_allow_and_count() && self.policy.policy.permits().is_none()
     }
 
     /// Whether the policy says `on_store_failure: allow_and_count`. Unlike `is_deferrable`, this includes
     /// concurrency limits, whose permits are queued separately.
-    pub fn is_counted_later(&self) -> bool {
+    pub fn is_allow_and_count(&self) -> bool {
         self.policy.policy.on_store_failure == OnStoreFailure::AllowAndCount
     }
 
@@ -274,14 +274,14 @@ impl<'a> LineCharge<'a> {
     /// The cost that the verdict refers to. A usage report is answered like a zero-cost check.
     pub fn cost_to_judge(&self) -> Tokens {
         let is_check = self.rule == ChargeRule::Reported || self.cost() == Tokens::ZERO;
-        if is_check { self.least_to_pass() } else { self.cost() }
+        if is_check { self.zero_cost_tokens_needed() } else { self.cost() }
     }
 
     /// The tokens that a zero-cost check must find.
     ///
     /// Usually none, because the debt of later usage denies the next check. A limit of 0, or a `split` share
     /// below one token, has no room for that debt and would pass every check.
-    pub fn least_to_pass(&self) -> Tokens {
+    pub fn zero_cost_tokens_needed(&self) -> Tokens {
         let one = self.scale().one();
         if self.is_limited() && self.bound() < one { one } else { Tokens::ZERO }
     }

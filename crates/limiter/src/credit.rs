@@ -63,12 +63,12 @@ enum PlanFinding {
 /// Identifies a plan by the line indices, buckets and sizes of its quotas. A `PlanFinding` is filed under
 /// this key, so it does not carry over to the next window, or past a change of the customer's plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct SizedPlan {
+struct PlanFindingKey {
     payers: Payers,
     quotas: SmallVec<[(BucketId, Tokens); 3]>,
 }
 
-impl SizedPlan {
+impl PlanFindingKey {
     fn of(order: &Order<'_>, payers: Payers) -> Self {
         Self {
             payers,
@@ -80,7 +80,7 @@ impl SizedPlan {
 /// What a request's earlier attempts have shown about how much its quotas and credit can pay.
 #[derive(Debug, Default)]
 pub struct Findings {
-    of_plans: Vec<(SizedPlan, PlanFinding)>,
+    of_plans: Vec<(PlanFindingKey, PlanFinding)>,
     attempts: u32,
     /// The deadline for the waits of all further attempts together.
     until: Option<Instant>,
@@ -92,32 +92,32 @@ pub struct Findings {
 impl Findings {
     fn of(&self, order: &Order<'_>, payers: Payers) -> Option<PlanFinding> {
         let mut latest_first = self.of_plans.iter().rev();
-        latest_first.find(|(of, _)| *of == SizedPlan::of(order, payers)).map(|(_, finding)| *finding)
+        latest_first.find(|(of, _)| *of == PlanFindingKey::of(order, payers)).map(|(_, finding)| *finding)
     }
 
     /// Records that credit has paid the [excesses](super::redivide::excesses) of an `order`: the tokens that
     /// its quotas lacked. The order's next attempt then charges only the other limits, and stores the
     /// request's receipt.
-    pub fn note_moved(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
+    pub fn note_excess_paid_by_credit(&mut self, order: &Order<'_>, excesses: &[(Payers, Tokens)]) {
         for payers in
             order.with_credit().into_iter().filter(|payers| !is_conditional(&order.lines[payers.first]))
         {
             let moved =
                 excesses.iter().find(|(of, _)| *of == payers).map_or(Tokens::ZERO, |(_, tokens)| *tokens);
             let paid = PlanFinding::Paid(order.lines[payers.first].cost() - moved);
-            self.of_plans.push((SizedPlan::of(order, payers), paid));
+            self.of_plans.push((PlanFindingKey::of(order, payers), paid));
         }
     }
 
     /// The deadline for the lease waits of all further attempts at an `order`. The first call fixes it,
     /// within the caller's `deadline`.
     pub fn end_of_waits(&mut self, order: &Order<'_>, deadline: Option<Instant>) -> Instant {
-        *self.until.get_or_insert_with(|| after_wait(order, deadline))
+        *self.until.get_or_insert_with(|| lease_wait_deadline(order, deadline))
     }
 }
 
 /// The time at which an `order` stops waiting for leases if it begins now, within the caller's `deadline`.
-fn after_wait(order: &Order<'_>, deadline: Option<Instant>) -> Instant {
+fn lease_wait_deadline(order: &Order<'_>, deadline: Option<Instant>) -> Instant {
     restart::from_now(order.lines.iter().map(|line| line.policy.wait()).max(), deadline)
 }
 
@@ -191,14 +191,14 @@ async fn spent_if_used_up(core: &Core, quota: &Line<'_>) -> Option<Tokens> {
     let UsedUp { level, cap, at, unreachable_until } = quota.resolved.as_ref()?.used_up()?;
     // The store does not see refunds in other regions, so a replica first asks its member for the pool's
     // level.
-    core.pool().refresh(quota.policy.id, quota.bucket(), look::BUDGET_AGE_MAX).await;
+    core.pool().refresh(quota.policy.id, quota.bucket(), look::LONG_QUOTA_LEVEL_AGE_MAX).await;
     let presumed = quota.with_answer(StoreAnswer { fits: true, level, cap, ..StoreAnswer::default() });
     (!can_pay(&presumed, &look::view_of(core, &presumed, at), unreachable_until)).then_some(cap - level)
 }
 
 /// Whether the quota can pay anything. Until `unreachable_until`, the tokens in other regions do not count.
 fn can_pay(quota: &Line<'_>, view: &View, unreachable_until: Micros) -> bool {
-    let [in_reach, at_hand, _] = judge::payable_of(quota, view);
+    let [in_reach, at_hand, _] = judge::payable_token_estimates(quota, view);
     if clock::now() < unreachable_until { at_hand } else { in_reach }.is_positive()
 }
 
@@ -232,7 +232,7 @@ pub async fn divide_by_reading(
     let has_paid = !order.lines[payers.credit].is_idle();
     let has_credit = has_paid || tokens_left(&reading, &views, read.credit).is_positive();
     let room = |at: usize| match reading.lines[at].is_limited() {
-        true => tokens_left(&reading, &views, at) - asked_earlier(order, payers.first + at),
+        true => tokens_left(&reading, &views, at) - cost_of_earlier_lines(order, payers.first + at),
         // The quota's window has ended. Assume that it is as used up as the estimate found it.
         false if has_paid => Tokens::ZERO,
         false if order.is_settlement() => whole,
@@ -251,7 +251,7 @@ pub async fn divide_by_reading(
     let is_movable =
         order.lines[payers.quotas()].iter().all(|quota| quota.is_limited() && quota.charges_always());
     if has_credit && in_plan.is_positive() && is_movable {
-        sources::change_portion(&mut order.lines[payers.credit], |portion| portion.backs_plan = true);
+        sources::change_portion(&mut order.lines[payers.credit], |portion| portion.covers_quota_debt = true);
     }
     Ok(())
 }
@@ -328,12 +328,12 @@ fn as_reading<'a>(line: &Line<'a>) -> LineCharge<'a> {
 
 /// The tokens that the customer has left in all regions together, for the limit of line `at`.
 pub fn tokens_left(order: &Order<'_>, views: &[View], at: usize) -> Tokens {
-    judge::left_of(&order.lines[at], &views[at], order.used_of(at))
+    judge::quota_tokens_left(&order.lines[at], &views[at], order.used_of(at))
 }
 
 /// The total cost that the lines before `at` ask of line `at`'s bucket. Two descriptors of a request may
 /// match the same bucket.
-fn asked_earlier(order: &Order<'_>, at: usize) -> Tokens {
+fn cost_of_earlier_lines(order: &Order<'_>, at: usize) -> Tokens {
     let same = order.lines[..at].iter().filter(|line| line.bucket() == order.lines[at].bucket());
     same.map(|line| line.cost().or_zero()).sum()
 }
@@ -363,7 +363,7 @@ pub async fn must_start_again(
                     is_contended = false;
                 }
                 Some(finding) if findings.of(order, payers) != Some(finding) => {
-                    findings.of_plans.push((SizedPlan::of(order, payers), finding));
+                    findings.of_plans.push((PlanFindingKey::of(order, payers), finding));
                     has_new_finding = true;
                 }
                 // The same finding would lead to the same attempt, without end.
@@ -379,7 +379,7 @@ pub async fn must_start_again(
         findings.second_wait = (!has_waited).then_some(*deadline);
     } else if let Some(deadline) = findings.second_wait.take_if(|_| has_waited && has_new_finding) {
         // Waiting for the plan has used up the time, and credit may need a lease too, so allow a second wait.
-        findings.until = Some(after_wait(order, deadline));
+        findings.until = Some(lease_wait_deadline(order, deadline));
     }
     let until = findings.end_of_waits(order, *deadline);
     if !has_new_finding {
@@ -452,7 +452,7 @@ fn finding_of_quota(
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
     let anywhere = share(tokens_left(order, views, at));
     let payable =
-        judge::payable_of(quota, &views[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
+        judge::payable_token_estimates(quota, &views[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
     let mut untried = payable.skip(usize::from(!is_over)).filter(is_untried);
     let tokens = untried.next().filter(|_| !is_over || is_untried(&anywhere)).unwrap_or_default();
     let suffices = |tokens: Tokens| {
@@ -474,7 +474,7 @@ fn finding_of_quota(
 /// How many of these `tokens` the quota in line `at` can use: at most its size, less what earlier lines ask
 /// of the same bucket. The pool may hold more than that size if the quota has just been raised.
 fn usable_part(order: &Order<'_>, at: usize, tokens: Tokens) -> Tokens {
-    (tokens.min(order.lines[at].size()) - asked_earlier(order, at)).or_zero()
+    (tokens.min(order.lines[at].size()) - cost_of_earlier_lines(order, at)).or_zero()
 }
 
 /// Marks the credit as too small for the request. A retry can pass once the quotas can pay the part that the

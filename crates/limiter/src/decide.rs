@@ -237,7 +237,7 @@ impl<S: Store> Limiter<S> {
                 if taken.is_ok() {
                     taken = Box::pin(credit::prepare(core, store, &mut order, findings)).await;
                 }
-                sources::unlink_empty(&mut order);
+                sources::remove_empty_credits(&mut order);
             }
             if taken.is_ok() && order.needs_store() {
                 taken = screen::buckets(core, store, self.caller, &active, &mut order).await;
@@ -313,7 +313,7 @@ impl<S: Store> Limiter<S> {
         }
         let has_moved = order.outcome == OrderOutcome::Admitted;
         if has_moved {
-            findings.note_moved(check, &excesses);
+            findings.note_excess_paid_by_credit(check, &excesses);
         }
         has_moved
     }

@@ -39,10 +39,10 @@ pub struct FairShare {
     pub name: Arc<str>,
     /// The floor that the last attempt had to leave. `None` for reports and refunds, which are never held
     /// back.
-    pub kept_back: Option<KeptBack>,
+    pub kept_back: Option<RequestFloor>,
     /// Whether the cost is counted in the tenant's recent use right now. It is while the store call is in
     /// flight, so that concurrent requests see each other.
-    pub is_taking: bool,
+    pub is_cost_in_flight: bool,
     /// Whether the cost has been counted as the tenant's demand.
     pub is_demand_counted: bool,
 }
@@ -50,7 +50,7 @@ pub struct FairShare {
 /// A request's floor, with the amounts that it is computed from. The floor applies to the region's store and
 /// the pool's free tokens together. The store sees only its own tokens, so it is told how many the pool has.
 #[derive(Clone, Copy, Debug)]
-pub struct KeptBack {
+pub struct RequestFloor {
     pub floor: Floor,
     pub cost: Tokens,
     /// The burst of the region's store and the free pool together.
@@ -75,14 +75,14 @@ impl FairShare {
     /// Counts a `cost` as the tenant's use, unless a failed attempt has counted it already. Returns the floor
     /// that the request must leave.
     pub fn take(&self, sharing: &Sharing, cost: Tokens) -> Floor {
-        let (counted, new) = if self.is_taking { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
+        let (counted, new) = if self.is_cost_in_flight { (cost, Tokens::ZERO) } else { (Tokens::ZERO, cost) };
         let (recent_use, threshold) = self.bucket.take_with_threshold(self.named_sharer(), new);
         let floor = sharing.floor(self.sharer.class, recent_use - counted, self.bucket.limit);
         if sharing.fair_by.is_some() { floor.above(threshold) } else { floor }
     }
 }
 
-impl KeptBack {
+impl RequestFloor {
     /// The tokens that the request must leave in the store and the free pool together.
     pub fn tokens(&self) -> Tokens {
         self.floor.tokens(self.size, self.cost)

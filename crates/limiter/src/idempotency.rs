@@ -135,7 +135,7 @@ impl<'a> Idempotency<'a> {
     /// Builds the operation on the receipt, which makes the store take these charges only once. `None` if the
     /// call has no receipt.
     pub fn attach(&mut self, charges: &[LineCharge<'_>], core: &Core) -> Option<Box<OrderStep>> {
-        let (is_brief, time) = (self.may_be_brief(charges), core.time());
+        let (is_brief, time) = (self.brief_receipt_suffices(charges), core.time());
         self.is_open = self.is_estimate()
             && core.estimates().are_held()
             && charges.iter().any(|charge| charge.policy.policy.holds_estimates() && charge.is_stored())
@@ -146,7 +146,7 @@ impl<'a> Idempotency<'a> {
         step.windows_at = starts.max().unwrap_or_default();
         let is_report = self.call.operation == Operation::Report;
         step.kept = if is_report { ReceiptKept::ForADay } else { ReceiptKept::AsUsual };
-        step.home = home_of(charges);
+        step.home = receipt_shard_owner(charges);
         if is_brief {
             (step.kept, step.windows_at) = (ReceiptKept::Briefly, NO_WINDOWS);
         } else if self.is_open || charges.iter().any(LineCharge::slides) {
@@ -171,7 +171,7 @@ impl<'a> Idempotency<'a> {
 
     /// Whether a short-lived receipt is enough, because only a prompt retry by the caller will look for the
     /// request's id.
-    fn may_be_brief(&self, charges: &[LineCharge<'_>]) -> bool {
+    fn brief_receipt_suffices(&self, charges: &[LineCharge<'_>]) -> bool {
         // `allow_and_count` sends an unanswered request again once the outage is over.
         let may_repeat_later =
             self.call.operation == Operation::Report || charges.iter().any(LineCharge::is_deferrable);
@@ -303,7 +303,7 @@ impl<'a> Idempotency<'a> {
 
 /// The customer on whose Redis Cluster shard the receipt of these charges is stored. Naming the customer
 /// takes one entry of the encoded receipt, so a request with `CHARGES_MAX` charges names none.
-fn home_of(charges: &[LineCharge<'_>]) -> ReceiptHome {
+fn receipt_shard_owner(charges: &[LineCharge<'_>]) -> ReceiptHome {
     let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
     let customer = |charge: &LineCharge<'_>| {
         charge.policy.policy.plans.as_ref().map(|_| CustomerId::in_bucket(charge.name))

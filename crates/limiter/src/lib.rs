@@ -52,7 +52,7 @@ pub use catch_up::BacklogFile;
 pub use decide::{Decide, Limiter};
 pub use fallback::alone;
 pub use judge::Funds;
-pub use open_estimates::follow_booking;
+pub use open_estimates::queue_estimate_correction;
 pub use policy::{active, cluster_time, customers, histories, overrides};
 pub use state::link::Link;
 pub use state::pool_view::PoolView;

@@ -7,7 +7,7 @@
 //! sliding window. A *permit* is one slot of a concurrency limit.
 
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
-use super::fair_share::{FairShare, KeptBack, Paused, SharingState};
+use super::fair_share::{FairShare, RequestFloor, Paused, SharingState};
 use super::state::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Overdraw};
@@ -250,7 +250,7 @@ impl<'a> Line<'a> {
     pub fn fits(&self) -> bool {
         self.stored.as_ref().is_none_or(|stored| match self.rule {
             ChargeRule::Reported if !self.is_permits() => {
-                stored.level >= self.must_leave() + self.least_to_pass()
+                stored.level >= self.must_leave() + self.zero_cost_tokens_needed()
             }
             _ => stored.fits,
         })
@@ -349,14 +349,14 @@ impl<'a> Line<'a> {
 
     /// The tokens that the charge must leave for other priority classes and tenants, under `yield` or
     /// `fair_by`.
-    pub fn kept_back(&self) -> Option<&KeptBack> {
+    pub fn kept_back(&self) -> Option<&RequestFloor> {
         self.fair_share()?.kept_back.as_ref()
     }
 
     /// The tokens that the charge must leave in the region's store for other classes and tenants, going by
     /// the store's last answer.
     pub fn kept_in_store(&self) -> Tokens {
-        let in_store = |kept: &KeptBack| kept.in_store(self.stored.map_or(Tokens::ZERO, |stored| stored.cap));
+        let in_store = |kept: &RequestFloor| kept.in_store(self.stored.map_or(Tokens::ZERO, |stored| stored.cap));
         self.kept_back().map_or(Tokens::ZERO, in_store)
     }
 

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 pub const LEVEL_AGE_MAX: Micros = Micros::millis(100);
 /// For a quota whose window lasts over a minute, a replica waits for the pool's level only if its copy is
 /// older than this.
-pub const BUDGET_AGE_MAX: Micros = Micros::seconds(2);
+pub const LONG_QUOTA_LEVEL_AGE_MAX: Micros = Micros::seconds(2);
 /// The longest wait to read a member's pool while a Raft entry is being applied to it.
 const BUSY_WAIT_MAX: Micros = Micros::millis(20);
 
@@ -112,7 +112,7 @@ pub fn view_of(core: &Core, line: &Line<'_>, now: Micros) -> View {
     let (id, bucket) = (policy.id, line.bucket());
     let demand = line.demand.clone().or_else(|| core.demand().get(id, &bucket));
     view.last_request = demand.as_ref().map(|demand| demand.last_request()).unwrap_or_default();
-    if !is_behind_move(core, line) {
+    if !misses_capacity_move(core, line) {
         add_reach_reading(core, line, &mut view);
     }
     if let Some(demand) = demand {
@@ -124,7 +124,7 @@ pub fn view_of(core: &Core, line: &Line<'_>, now: Micros) -> View {
     }
     (view.lease_time, view.debt) = (pool.lease_latency(), pool.debts().get(&bucket, clock::now()));
     (view.cut_off_for, view.pool_lacks_refill) = (faults.cut_off_for(), faults.pool_lacks_refill(policy));
-    (view.passes_refunds, view.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
+    (view.refunds_reach_pool, view.split_share) = (!core.link().is_pool_stale(), split_share(core, line));
     with_usage(core, line, view)
 }
 
@@ -151,9 +151,9 @@ fn add_reach_reading(core: &Core, line: &Line<'_>, view: &mut View) {
 /// Whether capacity has [moved between reserve and pool](quorate_quota::bucket::CapacityMoves) since the
 /// line's policy was loaded. A replica compares with its newest policies, since its readings of the pool
 /// follow those.
-fn is_behind_move(core: &Core, line: &Line<'_>) -> bool {
+fn misses_capacity_move(core: &Core, line: &Line<'_>) -> bool {
     let (id, pool) = (line.policy.id, core.pool());
-    line.policy.differs_in_moves(|| match pool.is_replica() {
+    line.policy.differs_in_capacity_moves(|| match pool.is_replica() {
         true => core.active().policy(id).map(|newest| newest.policy.moves),
         false => pool.moves(id),
     })
@@ -176,7 +176,7 @@ fn split_share(core: &Core, line: &Line<'_>) -> Option<Tokens> {
 fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     let (faults, policy) = (core.faults(), &*line.policy);
     let lack_of = |shape, initial| faults.lack_of(shape, initial, now);
-    let (of_reserve, of_whole) = match line.kind {
+    let (lost_of_reserve, lost_of_whole_limit) = match line.kind {
         ChargeKind::TokenBucket => {
             (lack_of(policy.shape, policy.initial.into()), lack_of(policy.whole_shape(), AbsentBucket::Full))
         }
@@ -192,8 +192,8 @@ fn losses(core: &Core, line: &Line<'_>, now: Micros) -> BucketLosses {
     BucketLosses {
         part: faults.losses().withheld.get(&policy.id).copied(),
         age: faults.lost_at().map(|at| now - at),
-        of_reserve,
-        of_whole,
+        lost_of_reserve,
+        lost_of_whole_limit,
     }
 }
 
@@ -237,7 +237,7 @@ fn stale_plans(core: &Core, order: &Order<'_>, views: &[View]) -> SmallVec<[Paye
     plans.retain(|payers| {
         let pooled = payers.all().map(|at| (&order.lines[at], &views[at])).filter(|of| of.0.is_pooled());
         pooled.clone().any(|(line, view)| is_stale(line, view))
-            || pool.are_out_of_step(pooled.map(|(line, _)| line.bucket()))
+            || pool.are_readings_inconsistent(pooled.map(|(line, _)| line.bucket()))
     });
     plans
 }
@@ -286,7 +286,7 @@ pub async fn await_levels(core: &Core, lines: &[Line<'_>]) {
         let age_max = if minds_debt || has_floor_in_pool(line) {
             Some(LEVEL_AGE_MAX)
         } else {
-            needs_level.then_some(BUDGET_AGE_MAX)
+            needs_level.then_some(LONG_QUOTA_LEVEL_AGE_MAX)
         };
         all.extend(age_max.map(|age_max| pool.refresh(line.policy.id, line.bucket(), age_max)));
     }

@@ -7,7 +7,7 @@
 //! *store* is the region's Redis, or its in-memory substitute.
 
 use super::policy::active::ActivePolicies;
-use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, paid_parts, shares_cost};
+use super::receipt::{ActualCosts, Receipt, SettleError, Settlement, paid_by_plan_and_credit, shares_cost};
 use super::state::Core;
 use super::state::counter::Counter;
 use super::state::deferred_cost::DeferredCost;
@@ -88,7 +88,7 @@ fn costs(
     for shared in receipt.estimates.chunk_by(shares_cost) {
         for estimate in shared {
             let stays = is_final || has_names && !estimate.is_named;
-            let kept = if stays { paid_parts(shared).into_iter().fold(0, i64::saturating_add) } else { 0 };
+            let kept = if stays { paid_by_plan_and_credit(shared).into_iter().fold(0, i64::saturating_add) } else { 0 };
             let policy = active.policy(estimate.policy).filter(|of| of.policy.window_period().is_some());
             costs.extend(policy.map(|of| (estimate.name, reported.of(&of.policy, estimate).unwrap_or(kept))));
         }
@@ -125,7 +125,7 @@ async fn send(store: &impl Store, active: &ActivePolicies, count: Counter) -> Re
 
 /// Applies the pool's correction of an open estimate (`booking`) to the buckets that have no pool. The
 /// changes are queued for the store.
-pub fn follow_booking(core: &Core, booking: &EstimateBooking) {
+pub fn queue_estimate_correction(core: &Core, booking: &EstimateBooking) {
     let active = core.active();
     let cost = |BookedChange { payer, name, tokens, .. }: &BookedChange| {
         let policy = active.policies().find(|of| of.policy.name == payer.policy)?;

@@ -83,7 +83,7 @@ pub enum OrderOutcome {
     Admitted,
     Denied,
     /// The store has denied the order, and a further attempt could not be made or did not reach it.
-    DeniedForGood,
+    DeniedWithoutRetry,
     /// The store has failed, so each policy's `on_store_failure` decides.
     StoreDown(StoreError),
 }
@@ -154,10 +154,10 @@ impl<'a> Order<'a> {
         (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(payers).collect()
     }
 
-    /// The plans whose credit [will pay any debt](super::charge::Portion::backs_plan) that this order leaves
+    /// The plans whose credit [will pay any debt](super::charge::Portion::covers_quota_debt) that this order leaves
     /// on their quotas.
-    pub fn backed_plans(&self) -> impl Iterator<Item = Payers> {
-        self.with_credit().into_iter().filter(|payers| self.lines[payers.credit].backs_plan())
+    pub fn plans_covered_by_credit(&self) -> impl Iterator<Item = Payers> {
+        self.with_credit().into_iter().filter(|payers| self.lines[payers.credit].covers_quota_debt())
     }
 
     /// The store's count of the usage of the line with this index.
@@ -199,7 +199,7 @@ impl<'a> Order<'a> {
 
     /// Whether the lines have the answer of the region's store.
     pub fn is_answered(&self) -> bool {
-        matches!(self.outcome, OrderOutcome::Admitted | OrderOutcome::Denied | OrderOutcome::DeniedForGood)
+        matches!(self.outcome, OrderOutcome::Admitted | OrderOutcome::Denied | OrderOutcome::DeniedWithoutRetry)
     }
 
     pub fn is_store_down(&self) -> bool {
@@ -221,7 +221,7 @@ impl<'a> Order<'a> {
 
     /// Whether a usage report or a settlement is fully handled by queueing it until the store is back.
     /// Otherwise its caller must send it again.
-    pub fn completes_in_backlog(&self) -> bool {
+    pub fn is_complete_once_deferred(&self) -> bool {
         self.lines.iter().any(|line| line.is_deferrable()) && self.is_served_without_store()
     }
 
@@ -231,6 +231,6 @@ impl<'a> Order<'a> {
         let is_open =
             |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();
         let paying = || self.lines.iter().filter(|line| !line.is_idle());
-        paying().any(|line| line.is_counted_later()) && paying().filter(|line| line.is_stored()).all(is_open)
+        paying().any(|line| line.is_allow_and_count()) && paying().filter(|line| line.is_stored()).all(is_open)
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn issue(core: &Core, id: PermitId, order: &Order<'_>) -> PermitHandl
     let entries = acquired.filter_map(|(index, line)| token_entry(line, index)).collect();
     let expires = lifetime(order).map_or(TTL_DEFAULT, lease_times::reported_ttl);
     let mut is_uncounted = false;
-    for line in order.lines.iter().filter(|line| order.is_store_down() && line.is_counted_later()) {
+    for line in order.lines.iter().filter(|line| order.is_store_down() && line.is_allow_and_count()) {
         if let (CountAction::Acquire(id), ChargeKind::Count(_, span)) = (line.action, line.kind) {
             let note = UnsentPermit::new(line.policy.id, line.cost(), true, clock::now() + span);
             core.unsent_permits().insert((line.bucket(), id), note);
@@ -115,10 +115,10 @@ fn to_acquire_again(updates: &[PermitUpdate], results: &[Option<CountOutcome>]) 
     let again = |(update, _): (&PermitUpdate, CountOutcome)| {
         let (allowance, action) = (update.allowance_alone, CountAction::Acquire(update.id));
         update
-            .may_be_unknown
+            .store_may_lack_permits
             .then_some(PermitUpdate { charge: CountCharge { allowance, action, ..update.charge }, ..*update })
     };
-    let needed = unknown.filter(|(update, _)| update.may_be_unknown || !update.shadow);
+    let needed = unknown.filter(|(update, _)| update.store_may_lack_permits || !update.shadow);
     needed.map(again).collect::<Option<_>>().unwrap_or_default()
 }
 
@@ -155,15 +155,15 @@ pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Re
         update.charge.enforce = false;
         // After an outage, a queued update that marks these permits as held may still reach the store, from
         // this daemon or another. So queue the release too.
-        if update.may_be_unknown || core.unsent_permits().contains(&update.key()) {
+        if update.store_may_lack_permits || core.unsent_permits().contains(&update.key()) {
             update.note(core);
-            update.may_be_unknown = true;
+            update.store_may_lack_permits = true;
         }
     }
     let results = send(core, store, &updates).await?;
     let mut enforced = answered(&updates, &results).filter(|(update, _)| !update.shadow).peekable();
     let gone =
-        enforced.peek().is_some() && enforced.all(|(update, result)| !result.fits && !update.may_be_unknown);
+        enforced.peek().is_some() && enforced.all(|(update, result)| !result.fits && !update.store_may_lack_permits);
     if gone { Err(PermitError::Unknown) } else { Ok(()) }
 }
 
@@ -223,7 +223,7 @@ fn updates_of(
             wait,
             is_pooled: policy.pooled,
             allowance_alone,
-            may_be_unknown: policy.policy.counts_permits_later() && (token.is_uncounted || may_be_lost()),
+            store_may_lack_permits: policy.policy.counts_permits_later() && (token.is_uncounted || may_be_lost()),
         })
     };
     Ok(token.entries.iter().filter_map(update).collect())
@@ -260,7 +260,7 @@ async fn send<S: Store>(
         let result = is_local(&update).then(|| local.next().filter(|result| update.shadow || result.fits));
         results.push(result.map(|result| result.ok_or(PermitError::Unavailable)).transpose()?);
     }
-    updates.iter().filter(|update| update.is_owed_to_store()).for_each(|update| update.note(core));
+    updates.iter().filter(|update| update.must_resend_after_outage()).for_each(|update| update.note(core));
     Ok(results)
 }
 
@@ -319,7 +319,7 @@ struct PermitUpdate {
     allowance_alone: Allowance,
     /// Whether the store may lack these permits although they are held, and the policy lets them be acquired
     /// again.
-    may_be_unknown: bool,
+    store_may_lack_permits: bool,
 }
 
 impl PermitUpdate {
@@ -334,7 +334,7 @@ impl PermitUpdate {
 
     /// Whether the update must be sent again after an outage of the store. Releases are included, because a
     /// released permit that stayed in the store would deny other callers.
-    fn is_owed_to_store(&self) -> bool {
+    fn must_resend_after_outage(&self) -> bool {
         self.on_store_failure == OnStoreFailure::AllowAndCount
             || self.on_store_failure.allows() && self.is_release()
     }

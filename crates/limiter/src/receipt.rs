@@ -140,7 +140,7 @@ impl ActualCosts<'_> {
 
 /// The tokens that the plan has paid and those that the credit has paid, given the `shared` estimates of one
 /// cost.
-pub(super) fn paid_parts(shared: &[Estimate]) -> [i64; 2] {
+pub(super) fn paid_by_plan_and_credit(shared: &[Estimate]) -> [i64; 2] {
     let credit = shared.last().filter(|last| last.role == EstimateRole::Credit);
     [shared.first(), credit].map(|estimate| estimate.map_or(0, |estimate| estimate.cost))
 }

@@ -123,7 +123,7 @@ pub fn excesses(order: &Order<'_>) -> Vec<(Payers, Tokens)> {
     };
     let of_plan =
         |payers: Payers| Some((payers, order.lines[payers.quotas()].iter().filter_map(lacking).max()?));
-    order.backed_plans().filter_map(of_plan).filter(|(_, tokens)| tokens.is_positive()).collect()
+    order.plans_covered_by_credit().filter_map(of_plan).filter(|(_, tokens)| tokens.is_positive()).collect()
 }
 
 /// Builds the order that refunds each plan's excess and charges it to the plan's credit. The store admits

@@ -15,7 +15,7 @@ use super::look;
 use super::order::{Order, OrderOutcome};
 use super::policy::active::ActivePolicies;
 use super::state::Core;
-use super::state::recovery::SetAside;
+use super::state::recovery::ReservedCost;
 use super::steps::restart;
 use super::steps::take::Retake;
 use super::steps::wait::Wait;
@@ -102,7 +102,7 @@ pub struct RetryPlan<'c> {
     restart_until: Option<Instant>,
     /// The costs that [`recovery`] has reserved in the daemon's own count, for lines that it lets pass after
     /// a data loss.
-    set_aside: Vec<SetAside<'c>>,
+    set_aside: Vec<ReservedCost<'c>>,
     /// The view of each line, or empty if the store has answered since the views were read.
     views: Vec<View>,
 }

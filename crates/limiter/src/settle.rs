@@ -13,7 +13,7 @@ use super::open_estimates;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, paid_parts, shares_cost,
+    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, paid_by_plan_and_credit, shares_cost,
 };
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -167,7 +167,7 @@ async fn defer_and_record(
     let found = match deferred::settle(core, store, order, step) {
         Deferral::Remembered(found) => Some(found),
         _ if order.is_store_down() => return Err(SettleError::Unavailable),
-        _ if order.receipt == Some(ReceiptOutcome::Absent) && lost_receipts::are_likely(core, store) => {
+        _ if order.receipt == Some(ReceiptOutcome::Absent) && lost_receipts::is_receipt_loss_likely(core, store) => {
             Box::pin(without_receipt(core, store, order, step)).await?
         }
         _ => order.receipt,
@@ -271,7 +271,7 @@ fn move_to_estimate(
         charge.kind = ChargeKind::Unlimited;
     }
     if let Some(now) = core.time().now().filter(|_| receipt.windows_at.is_positive()) {
-        date_refund(charge, now - receipt.windows_at);
+        set_refund_age(charge, now - receipt.windows_at);
     }
     Some(ended)
 }
@@ -306,7 +306,7 @@ fn difference(
     actual: ActualCosts<'_>,
 ) -> Option<MatchedCharge> {
     let policy = &active.policy(estimate.policy).filter(|policy| policy.policy.permits().is_none())?.policy;
-    let ([in_plan, in_credit], cost) = (paid_parts(shared), actual.of(policy, estimate));
+    let ([in_plan, in_credit], cost) = (paid_by_plan_and_credit(shared), actual.of(policy, estimate));
     let added = cost.map_or(0, |cost| cost.saturating_sub(in_plan).saturating_sub(in_credit));
     // Credit was the last to pay, so it is the first to get tokens back.
     let of_credit = if in_credit > 0 { added.max(-in_credit) } else { 0 };
@@ -324,7 +324,7 @@ fn difference(
 }
 
 /// Makes a refund to a sliding limit free the slots of its own request, which came `age` ago.
-fn date_refund(charge: &mut LineCharge<'_>, age: Micros) {
+fn set_refund_age(charge: &mut LineCharge<'_>, age: Micros) {
     let Some(slide) = charge.shape().slide().filter(|_| charge.slides() && charge.cost() < Tokens::ZERO)
     else {
         return;

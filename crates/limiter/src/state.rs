@@ -78,7 +78,7 @@ use self::new_buckets::{NewBucketConfig, NewBucketLimit};
 use self::pauses::KnownPauses;
 use self::plan_debts::PlanDebts;
 use self::pool_view::PoolView;
-use self::recovery::AfterOutage;
+use self::recovery::StoreRecovery;
 use self::replica_state::ReplicaState;
 use self::resizes::Resizes;
 use self::resolved::ResolvedCache;
@@ -127,7 +127,7 @@ pub struct Core {
     denials: DenialCache,
     local_buckets: LocalBuckets,
     backlog: SharedBacklog,
-    recovery: AfterOutage,
+    recovery: StoreRecovery,
     settled: SettledReceipts,
     unsent_permits: UnsentPermits,
     plan_debts: PlanDebts,
@@ -171,7 +171,7 @@ impl Core {
             denials: DenialCache::default(),
             local_buckets: LocalBuckets::new(local),
             backlog: SharedBacklog::new(Arc::clone(&metrics)),
-            recovery: AfterOutage::default(),
+            recovery: StoreRecovery::default(),
             settled: SettledReceipts::default(),
             unsent_permits: UnsentPermits::default(),
             plan_debts: PlanDebts::default(),
@@ -479,7 +479,7 @@ impl Core {
         &self.backlog
     }
 
-    pub(super) fn recovery(&self) -> &AfterOutage {
+    pub(super) fn recovery(&self) -> &StoreRecovery {
         &self.recovery
     }
 

@@ -190,7 +190,7 @@ impl Edition {
             active.past = self.pasts.get(&p.id).copied().unwrap_or_default();
             active.permit_lifetime = p.permit_lifetime;
             let mut active = active.with_sole_region(self.is_sole);
-            self.histories.hand_to(&mut active, clock.ahead_of_daemon.0);
+            self.histories.restore_versions_of(&mut active, clock.ahead_of_daemon.0);
             active
         };
         let policies = self.policies.into_iter().map(activate).collect();

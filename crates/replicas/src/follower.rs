@@ -430,7 +430,7 @@ impl<S: ReplicaLink> Follower<S> {
         }
         let requests = core.metrics().requests();
         state.status = Some((now, is_ready, requests));
-        state.new_buckets = core.new_buckets().take_wanted();
+        state.new_buckets = core.new_buckets().take_requested_buckets();
         let mut traffic = core.meter().read();
         let mut rank = 0;
         traffic.buckets.retain(|bucket| {

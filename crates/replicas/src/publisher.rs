@@ -372,8 +372,8 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
     fn bulletin(&mut self, version: u64, shared: SharedClock, before: &Bulletin) -> Bulletin {
         let (core, now) = (&self.core, clock::now());
         if now >= self.new_buckets.1 + PUBLISH_PERIOD {
-            self.new_buckets = (core.new_buckets().take_wanted(), now);
-            core.new_buckets().add_brought(self.roster.new_buckets());
+            self.new_buckets = (core.new_buckets().take_requested_buckets(), now);
+            core.new_buckets().add_requested_buckets(self.roster.new_buckets());
         }
         let replicas = u32::try_from(core.replicas().alive()).unwrap_or(u32::MAX);
         let NewBucketConfig { per_second, stored_max } = self.config.new_buckets;

@@ -130,11 +130,11 @@ impl BacklogFile {
     /// and the last write was long enough ago.
     pub(super) fn is_due(&self, core: &Core) -> bool {
         let has_paused = clock::now() >= self.next_write && self.may_begin_sending();
-        self.file.is_some() && has_paused && !self.is_sending_all(core)
+        self.file.is_some() && has_paused && !self.has_whole_backlog_saved(core)
     }
 
     /// Whether the file has a witness and holds the whole backlog.
-    fn is_sending_all(&self, core: &Core) -> bool {
+    fn has_whole_backlog_saved(&self, core: &Core) -> bool {
         let all = core.backlog().update(|backlog| backlog.requests());
         matches!(self.on_disk, OnDisk::Sending { requests, .. } if requests == all)
     }
@@ -216,7 +216,7 @@ impl BacklogFile {
         let charges = core.backlog().update(|backlog| backlog.len());
         if !core.has_backlog() {
             self.remove(core).await;
-        } else if self.is_sending_all(core) {
+        } else if self.has_whole_backlog_saved(core) {
             // The file is complete. It even has the reports of a round that the shutdown has interrupted.
             quorate_logging::info!(charges, "the next daemon sends the rest of the deferred charges");
         } else if self.write_unsent(core, core.gaps().unlogged().is_none()).await != Written::Durably {

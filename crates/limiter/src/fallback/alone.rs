@@ -27,7 +27,7 @@ pub use hand_back::hand_back;
 use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Fallback, Line, TakeTerms, TokenSource};
-use crate::look::{BUDGET_AGE_MAX, LEVEL_AGE_MAX};
+use crate::look::{LONG_QUOTA_LEVEL_AGE_MAX, LEVEL_AGE_MAX};
 use crate::order::Order;
 use crate::state::Core;
 use crate::state::alone_buckets::AloneBucket;
@@ -98,7 +98,7 @@ async fn source_of<S: Store>(
     match (line.kind, is_cut_off_or_slow || lacks_lease_memory) {
         (ChargeKind::Quota(_) | ChargeKind::Slots, true) => {
             core.pool()
-                .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { BUDGET_AGE_MAX })
+                .refresh(policy.id, id, if line.slides() { LEVEL_AGE_MAX } else { LONG_QUOTA_LEVEL_AGE_MAX })
                 .await;
             Ok(Some(TokenSource::Owing { up_to: Tokens::ZERO, why: Fallback::Alone }))
         }

@@ -37,8 +37,8 @@ pub fn count(core: &Core, order: &Order<'_>, is_allowed: bool, step: Option<Rece
         return Deferral::None;
     }
     let is_counted_locally = order.limited().any(|line| line.stored().is_some());
-    let is_repeated = order.is_report() && !is_counted_locally && !order.completes_in_backlog();
-    if is_repeated || order.lines.iter().any(|line| line.is_undivided()) {
+    let is_repeated = order.is_report() && !is_counted_locally && !order.is_complete_once_deferred();
+    if is_repeated || order.lines.iter().any(|line| line.is_undivided_refund()) {
         return Deferral::None;
     }
     defer(core, order, used, step.filter(|_| is_allowed || order.is_report()))
@@ -57,7 +57,7 @@ pub fn hold_back_early_refund(core: &Core, order: &Order<'_>) -> Result<(), Stor
         return Ok(());
     }
     let mut keys = refunds().map(|line| cost_of(line, clock::now()).key());
-    match core.backlog().update(|backlog| keys.any(|key| backlog.holds_charge(key))) {
+    match core.backlog().update(|backlog| keys.any(|key| backlog.has_unsent_quota_charge(key))) {
         true => Err(StoreError::Unavailable),
         false => Ok(()),
     }
@@ -99,7 +99,7 @@ pub fn settle(core: &Core, store: &impl Store, order: &Order<'_>, step: ReceiptS
         recovery::count(core, counted.clone());
     }
     let is_lost = || order.receipt == Some(ReceiptOutcome::Absent) && core.recovery().is_under_way(store);
-    match (order.is_store_down() || is_lost()) && order.completes_in_backlog() {
+    match (order.is_store_down() || is_lost()) && order.is_complete_once_deferred() {
         true => defer(core, order, counted, Some(step)),
         false => Deferral::None,
     }

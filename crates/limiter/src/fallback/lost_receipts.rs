@@ -12,7 +12,7 @@
 
 use crate::charge::LineCharge;
 use crate::line::Line;
-use crate::look::BUDGET_AGE_MAX;
+use crate::look::LONG_QUOTA_LEVEL_AGE_MAX;
 use crate::state::Core;
 use crate::steps::usage;
 use quorate_clock as clock;
@@ -27,7 +27,7 @@ const RECOVERED_WITHIN: Micros = Micros::seconds(5);
 
 /// Whether a missing receipt was probably lost with the store's data: the store was emptied less than a
 /// receipt's lifetime ago.
-pub fn are_likely(core: &Core, store: &impl Store) -> bool {
+pub fn is_receipt_loss_likely(core: &Core, store: &impl Store) -> bool {
     store.emptied_at().is_some_and(|at| clock::now() < at + core.receipt_limits().lifetime)
 }
 
@@ -43,7 +43,7 @@ pub enum SettlementOrigin {
 
 /// The part of a line that must still be charged to the store after [`refund`] has run. `has_refunded` says
 /// whether that call subtracted anything from the usage.
-pub fn rest_of<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
+pub fn charge_left_after_refund<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
     usage::label_if_unlabelled(&mut charge);
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO);
@@ -70,7 +70,7 @@ pub async fn refund(
     lines: &[Line<'_>],
     step: ReceiptStep,
 ) -> Result<Option<ReceiptOutcome>, StoreError> {
-    if are_likely(core, store) && !core.faults().has_lost_data() && core.active().keeps_usage {
+    if is_receipt_loss_likely(core, store) && !core.faults().has_lost_data() && core.active().keeps_usage {
         // The store shows a data loss that the lease loop has not handled yet, so the lost usage is still
         // unknown.
         return Err(StoreError::Unavailable);
@@ -86,7 +86,7 @@ pub async fn refund(
             );
             continue;
         }
-        core.pool().refresh(line.policy.id, counted.bucket, BUDGET_AGE_MAX).await;
+        core.pool().refresh(line.policy.id, counted.bucket, LONG_QUOTA_LEVEL_AGE_MAX).await;
         let in_log = core.pool().usage_elsewhere(counted.bucket).ok_or(StoreError::Unavailable)?;
         // Use what was originally charged to this bucket, before the pool moved any of it between quota and
         // credit. The pool undoes that move itself.
@@ -99,7 +99,7 @@ pub async fn refund(
         if elsewhere > 0 {
             let advanced = line.cost().max(-line.scale().tokens(elsewhere));
             take.usage.extend(
-                usage::refund_of_lost(line, elsewhere).into_iter().chain(usage::advance(line, advanced)),
+                usage::refund_of_lost_usage(line, elsewhere).into_iter().chain(usage::advance(line, advanced)),
             );
             take.edition = line.policy.edition;
         }

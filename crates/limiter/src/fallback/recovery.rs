@@ -18,7 +18,7 @@ use crate::judge::View;
 use crate::line::{Fallback, Line, TakeTerms, TokenSource};
 use crate::order::Order;
 use crate::state::Core;
-use crate::state::recovery::SetAside;
+use crate::state::recovery::ReservedCost;
 use crate::steps::take::Retake;
 use quorate_quota::amount::Tokens;
 use quorate_store::Store;
@@ -39,7 +39,7 @@ fn is_short(line: &Line<'_>) -> bool {
 /// Whether the order has an `allow_and_count` limit and the store is recovering from an outage, so that
 /// [`terms`] is worth calling.
 pub fn applies(core: &Core, store: &impl Store, order: &Order<'_>) -> bool {
-    order.lines.iter().any(|line| line.is_counted_later()) && core.recovery().is_under_way(store)
+    order.lines.iter().any(|line| line.is_allow_and_count()) && core.recovery().is_under_way(store)
 }
 
 /// Relaxed terms for a denied order, which make up for the tokens that the outage has cost. `None` if they
@@ -57,7 +57,7 @@ pub fn terms<'c>(
     order: &Order<'_>,
     views: &[View],
     has_waited: bool,
-    held: &mut Vec<SetAside<'c>>,
+    held: &mut Vec<ReservedCost<'c>>,
 ) -> Option<Retake<'c>> {
     let (mut all, mut set_aside, mut may_all_pass) = (Vec::new(), Vec::new(), true);
     for (line, view) in order.lines.iter().zip(views) {

@@ -43,7 +43,7 @@ async fn without_store(core: &Core, order: &mut Order<'_>, error: StoreError) {
         order.step.is_some() && order.lines.iter().any(|line| line.rule == ChargeRule::Reported);
     let chooses = |line: &Line<'_>, choice| line.policy.policy.on_store_failure == choice;
     let denies = |line: &Line<'_>| {
-        line.is_undivided()
+        line.is_undivided_refund()
             || line.is_enforced() && (chooses(line, OnStoreFailure::Deny) || line.meets_zero_limit())
     };
     if is_repeatable || order.limited().any(denies) {

@@ -32,8 +32,8 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
     };
     let is_small = policy.is_slow() || !view.is_blocked && view.reach().is_some_and(knows_none);
     let lost =
-        if is_small { view.losses.of_reserve } else { view.losses.of_whole.max(view.losses.of_reserve) };
-    let withheld = lost.max(BucketLosses::with_missed_refill(line, view.losses.of_every_bucket(line)));
+        if is_small { view.losses.lost_of_reserve } else { view.losses.lost_of_whole_limit.max(view.losses.lost_of_reserve) };
+    let withheld = lost.max(BucketLosses::with_missed_refill(line, view.losses.lost_in_every_bucket(line)));
     // A cost above today's capacity fits only once a change of the policy has settled. Until then the tokens
     // count as withheld.
     let unsettled =
@@ -77,7 +77,7 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     // An overloaded region may have to leave tokens to the other regions. It must then not spend its
     // overdraft on the assumption that their reserves are unspent.
     let unseen_reserves =
-        if maybe_leasable < Tokens::ZERO { Tokens::ZERO } else { view.unseen_elsewhere(line) };
+        if maybe_leasable < Tokens::ZERO { Tokens::ZERO } else { view.unseen_reserves_elsewhere(line) };
     Funds {
         maybe_leasable,
         stranded: stranded.max(reach.map_or(Tokens::ZERO, |reach| reach.out_of_reach())),
@@ -110,8 +110,8 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     let refill = IdleBucket { level: level - lost.unwrap_or_default().or_zero(), rate, cap: Tokens::MAX };
     // The pool refills spent tokens only after it learns of them, so add the time of two lease requests.
     let rate_of = |refill| Growth::Rate(refill, view.lease_time + view.lease_time);
-    let uneven = Some(until_even(line, view, own, level)).filter(|time| time.is_positive());
-    let after = rate_of(refill).and(kept_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
+    let uneven = Some(time_until_rebalanced(line, view, own, level)).filter(|time| time.is_positive());
+    let after = rate_of(refill).and(kept_lease_refill(line, own).map(rate_of)).and(uneven.map(Growth::After));
     let turn = |ReachReading { reach, age, .. }| Some(reach.turn()?.after(age));
     let Some(turn) = view.reach_reading.and_then(turn) else { return after };
     let overdraft = policy.share.overdraft;
@@ -132,7 +132,7 @@ fn level_needed(line: &Line<'_>) -> Tokens {
 
 /// How long the cost must wait for the region's lease to be rebalanced, if that lease is emptier than the
 /// rest of the bucket. Until then, the rest of the bucket refills only as far as it has room.
-fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Micros {
+fn time_until_rebalanced(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Micros {
     let Some(reach) = view.reach() else { return Micros::ZERO };
     let level = level + reach.room(own.cap - line.policy.shape.cap, view.last_request);
     let time = IdleBucket { level, cap: Tokens::MAX, ..own }.time_for(level_needed(line));
@@ -143,7 +143,7 @@ fn until_even(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> M
 /// lease, and tokens spent from that part refill only at that part's rate. The forecast assumes that the rest
 /// of the bucket is full, and that the next lease request keeps all that it may. `None` if no such part has
 /// been spent from.
-fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
+fn kept_lease_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
     let policy = &*line.policy;
     let kept = (own.cap - policy.shape.cap).min(policy.pool_capacity.percent(KEPT_PERCENT));
     let empty = kept - (own.level - policy.share.burst).or_zero();
@@ -155,9 +155,9 @@ fn kept_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
 
 /// The funds while no lease can come. All of the tenant's tokens outside the store then count as `stranded`.
 fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
-    let lacks_here = stored.cap - stored.level - view.losses.of_reserve;
+    let lacks_here = stored.cap - stored.level - view.losses.lost_of_reserve;
     let stranded_before = view.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
-    let used = (known_use(line, stored, view, view.cut_off_for) - stranded_before).max(lacks_here).or_zero();
+    let used = (tokens_known_used(line, stored, view, view.cut_off_for) - stranded_before).max(lacks_here).or_zero();
     let whole =
         IdleBucket { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
     Funds {
@@ -193,14 +193,14 @@ fn in_remote_debt(line: &Line<'_>, view: &View, own: IdleBucket, debt: Uncovered
 
 /// How many tokens of the whole limit are used up, as far as this region knows. `own` is the region's bucket
 /// in the store, and `lasted` is how long the region has been cut off from the pool.
-pub fn known_use(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
+pub fn tokens_known_used(line: &Line<'_>, own: &StoreAnswer, view: &View, lasted: Micros) -> Tokens {
     let (policy, whole) = (&*line.policy, line.policy.whole_shape());
     let after = |used: Tokens, time: Micros| (used - whole.rate().during(time)).or_zero();
     let ReachReading { reach, age, .. } = view.reach_reading.unwrap_or_default();
     let (mut outside, mut here, mut most) = (reach.used(), Tokens::ZERO, whole.cap);
     let has_lease = lasted < LIVENESS_MIN;
     if has_lease || policy.is_slow() {
-        here = (own.cap - own.level - view.losses.of_reserve).or_zero();
+        here = (own.cap - own.level - view.losses.lost_of_reserve).or_zero();
         most += (-own.level).or_zero();
     }
     if has_lease && own.cap > policy.shape.cap {
@@ -223,7 +223,7 @@ pub(super) fn room_elsewhere(line: &Line<'_>, stored: &StoreAnswer, view: &View)
     if let Some(outside) = view.outside_sole_store(line) {
         return (line.policy.pool_capacity - leased - outside).or_zero();
     }
-    match (view.old_level.filter(|_| view.passes_refunds), view.recent_reach()) {
+    match (view.old_level.filter(|_| view.refunds_reach_pool), view.recent_reach()) {
         (None, _) => Tokens::ZERO,
         (_, Some(reach)) => reach.room(leased, view.last_request),
         (Some(level), None) => (line.policy.pool_capacity - leased - level).or_zero(),

@@ -13,10 +13,10 @@ use quorate_quota::verdict::RETRY_HINT;
 /// The funds of a pooled concurrency limit. `span` is the time for which the store keeps a permit.
 pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (policy, reach) = (&*line.policy, view.reach().unwrap_or_default());
-    let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.of_reserve };
+    let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.lost_of_reserve };
     let (largest_cost, in_pool) =
         (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
-    let unsettled = (largest_cost - line.max_level()).max(view.losses.of_every_bucket(line));
+    let unsettled = (largest_cost - line.max_level()).max(view.losses.lost_in_every_bucket(line));
     // Permits that a store has lost cannot be released, so a cost that needs them waits until they expire.
     let is_held_up = reach.out_of_reach() > line.size() - line.cost_to_judge();
     let by_release = if is_held_up { reach.out_of_reach_for().max(RETRY_HINT) } else { RETRY_HINT };
@@ -64,7 +64,7 @@ pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -
 /// The funds of a concurrency limit while the region decides without the pool. The store has then applied the
 /// whole limit.
 pub fn alone(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
-    let is_lost = view.losses.is_within(span) && !line.is_counted_later();
+    let is_lost = view.losses.is_within(span) && !line.is_allow_and_count();
     Funds {
         here: stored.level,
         withheld: if is_lost { (line.size() - stored.in_use).or_zero() } else { Tokens::ZERO },

@@ -44,13 +44,13 @@ pub fn funds(
     if !fits_next_window(line, view) {
         funds.own_growth = Growth::Never;
     }
-    funds.withheld = withheld_beside(&funds, line, stored, view, used);
+    funds.withheld = withheld_beyond_funds(&funds, line, stored, view, used);
     funds
 }
 
 /// The withheld tokens that come on top of these `funds`. If the usage in all regions (`used`) is known, it
 /// caps them.
-pub fn withheld_beside(
+pub fn withheld_beyond_funds(
     funds: &Funds,
     line: &Line<'_>,
     stored: &StoreAnswer,
@@ -80,19 +80,19 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
             // The region decides alone. An allotment may have come since `up_to` was set, so cap the sum at
             // what the tenant has left.
             let unspent =
-                known_outside(line, view, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
+                tokens_outside_max(line, view, allotted).map_or(Tokens::MAX, |outside| funds.here + outside);
             Funds { here: unspent.min(stored.level - line.overdraft() + up_to), ..funds }
         }
         _ if line.has_remote_debt() => in_remote_debt(line, view, allotted, funds),
         _ if view.is_blocked || line.terms.is_alone() => {
             let outside =
-                known_outside(line, view, allotted).unwrap_or_else(|| guessed_outside(line, view, allotted));
+                tokens_outside_max(line, view, allotted).unwrap_or_else(|| guess_tokens_outside(line, view, allotted));
             Funds { leasable: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }
         }
         _ => {
-            let leasable = certainly_outside(line, view, allotted);
+            let leasable = tokens_certainly_outside(line, view, allotted);
             let outside =
-                known_outside(line, view, allotted).unwrap_or_else(|| outside_by_usage(line, view, allotted));
+                tokens_outside_max(line, view, allotted).unwrap_or_else(|| tokens_outside_by_usage(line, view, allotted));
             let is_guessed = view.reach_reading.is_none() && view.allottable.is_none();
             let lease = Some(ExpectedLease {
                 is_taken_by_others: line.was_refused() && is_guessed,
@@ -102,7 +102,7 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
             Funds {
                 leasable,
                 maybe_leasable,
-                unseen_reserves: view.unseen_elsewhere(line).min(maybe_leasable),
+                unseen_reserves: view.unseen_reserves_elsewhere(line).min(maybe_leasable),
                 lease,
                 ..funds
             }
@@ -123,7 +123,7 @@ fn in_remote_debt(line: &Line<'_>, view: &View, allotted: Tokens, own: Funds) ->
 
 /// The tokens that the pool and the other regions certainly have. `allotted` is the allotment in this
 /// region's store.
-fn certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+fn tokens_certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let is_budget = line.window().is_some_and(|window| window.is_budget());
     let level = match (view.with_lease, view.level) {
         (Some(with_lease), _) => with_lease - allotted,
@@ -132,22 +132,22 @@ fn certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
         }
         (_, Some(level)) => level - line.standing,
         (_, None) if line.policy.is_sole => {
-            view.level_or_guess(line).min(outside_by_usage(line, view, allotted))
+            view.level_or_guess(line).min(tokens_outside_by_usage(line, view, allotted))
         }
-        (_, None) => (view.level_or_guess(line) - line.standing).min(outside_by_usage(line, view, allotted)),
+        (_, None) => (view.level_or_guess(line) - line.standing).min(tokens_outside_by_usage(line, view, allotted)),
     };
     if is_budget || line.policy.is_sole { level } else { level.or_zero() }
 }
 
 /// The most tokens that the pool and the other regions can have, judged only by the reported usage.
-fn outside_by_usage(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+fn tokens_outside_by_usage(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     let used = line.scale().tokens(view.used_elsewhere.unwrap_or(0));
     (line.size() - used - line.policy.share.burst - allotted).or_zero()
 }
 
 /// An upper bound on the tokens in the pool and in the other regions. `None` if the region has never read the
 /// pool's state of this bucket.
-fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Tokens> {
+fn tokens_outside_max(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Tokens> {
     let Some(reach) = view.reach() else { return Some(view.allottable? - allotted) };
     let most = reach.beyond(allotted, LastRequest::default());
     // Other regions' usage reports may show their spending before their lease records do.
@@ -156,7 +156,7 @@ fn known_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Option<Token
 
 /// A guess of the tokens in the pool and in the other regions, for a region that is cut off and has never
 /// read the pool's state of this bucket.
-fn guessed_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
+fn guess_tokens_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
     match view.is_replica {
         false => view.level.or(view.old_level).unwrap_or_default(),
         true => line.size() - line.share().burst - allotted,
@@ -165,13 +165,13 @@ fn guessed_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> Tokens {
 
 /// An upper bound on the tokens that count as spent after a data loss or a change of shares.
 fn withheld(line: &Line<'_>, view: &View, knows_usage: bool) -> Tokens {
-    let of_every_bucket = view.losses.of_every_bucket(line);
+    let lost_in_every_bucket = view.losses.lost_in_every_bucket(line);
     let goes_by_usage = knows_usage && line.policy.pooled && view.losses.part.is_some();
     match view.reach() {
         // Any allotment that was in the store's lost data may be withheld. The calling function caps that by
         // the usage, which shows what was really spent unless an operator has corrected the window.
         Some(reach) if goes_by_usage && reach.details().corrected == Tokens::ZERO => {
-            reach.out_of_reach().max(of_every_bucket) + reach.details().allotted_to_lost.or_zero()
+            reach.out_of_reach().max(lost_in_every_bucket) + reach.details().allotted_to_lost.or_zero()
         }
         None if goes_by_usage => Tokens::MAX,
         // Go by the reach, which shows a data loss before the lease loop has added it to `view.losses`.
@@ -180,7 +180,7 @@ fn withheld(line: &Line<'_>, view: &View, knows_usage: bool) -> Tokens {
         // bucket's window may have begun after the loss, so count only what the region's own share lacks.
         None => {
             let unmoved = (line.policy.settled_share.cap() - line.share().cap()).or_zero();
-            of_every_bucket.min(view.losses.of_reserve + unmoved)
+            lost_in_every_bucket.min(view.losses.lost_of_reserve + unmoved)
         }
     }
 }

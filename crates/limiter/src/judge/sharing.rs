@@ -8,13 +8,13 @@ use super::funds::Funds;
 use super::growth::{AboveFloor, Growth};
 use super::view::View;
 use crate::charge::ChargeKind;
-use crate::fair_share::{KeptBack, Paused};
+use crate::fair_share::{RequestFloor, Paused};
 use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 
 /// The `funds` less the floor that the request must leave. The store's tokens are reduced by the store's part
 /// of the floor, and the tokens elsewhere by the rest.
-pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswer, view: &View) -> Funds {
+pub(super) fn above_floor(mut funds: Funds, kept: &RequestFloor, stored: &StoreAnswer, view: &View) -> Funds {
     if !kept.everywhere().is_positive() {
         return funds;
     }
@@ -50,7 +50,7 @@ pub(super) fn above_floor(mut funds: Funds, kept: &KeptBack, stored: &StoreAnswe
 
 /// The time until a request can pass a paused bucket that has these `funds`, or `None` if it never can. The
 /// store was asked without the request's cost.
-pub(super) fn wait_after(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -> Option<Micros> {
+pub(super) fn retry_time_when_paused(line: &Line<'_>, pause: Paused, funds: Option<Funds>) -> Option<Micros> {
     let largest_cost = funds.as_ref().map_or(line.size(), |funds| funds.largest_cost);
     let kept =
         pause.floor.map_or(Tokens::ZERO, |floor| floor.after(pause.left).tokens(largest_cost, pause.cost));

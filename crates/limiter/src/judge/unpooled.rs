@@ -17,13 +17,13 @@ use quorate_quota::lease_times::LEASE_MAX;
 pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
     let funds = Funds::of_bucket(stored.level - line.owed, stored.rate, stored.cap);
     if line.terms.source == TokenSource::LocalBucket {
-        return Funds { withheld: view.losses.of_whole, ..funds };
+        return Funds { withheld: view.losses.lost_of_whole_limit, ..funds };
     }
     // After a change of the policy, the region gets its larger share once the other regions have given up
     // theirs.
     let largest_cost = line.policy.settled_cap().max(stored.cap);
     let moved = view.losses.part.map_or(Tokens::ZERO, |part| part.of_tokens(largest_cost));
-    let lost = view.losses.of_reserve;
+    let lost = view.losses.lost_of_reserve;
     let coming =
         IdleBucket { level: funds.here, rate: line.policy.settled_share.shape().rate(), cap: largest_cost };
     Funds {
@@ -41,10 +41,10 @@ pub fn of_bucket(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds {
 pub fn of_count(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (share, settled) = (line.policy.share.burst, line.policy.settled_share.burst);
     let is_lost = view.losses.is_within(span) && !line.policy.policy.counts_permits_later();
-    let lost = if is_lost { share } else { view.losses.of_reserve };
+    let lost = if is_lost { share } else { view.losses.lost_of_reserve };
     Funds {
         here: stored.level,
-        withheld: (lost + (settled - share).or_zero()).max(view.losses.of_every_bucket(line)),
+        withheld: (lost + (settled - share).or_zero()).max(view.losses.lost_in_every_bucket(line)),
         largest_cost: share.max(settled),
         own_growth: stored.until_fits.into(),
         growth: Growth::After(span + span),

@@ -22,16 +22,16 @@ pub fn funds_of(line: &Line<'_>, view: &View) -> Funds {
 
 /// An upper bound on the tokens that the tenant has left of a quota in all regions. It includes tokens that
 /// only count as spent after a data loss. `used_here` is the usage count in this region's store.
-pub fn left_of(line: &Line<'_>, view: &View, used_here: Option<i64>) -> Tokens {
+pub fn quota_tokens_left(line: &Line<'_>, view: &View, used_here: Option<i64>) -> Tokens {
     let Some(stored) = line.stored() else { return Tokens::ZERO };
     let used = view.used_everywhere(used_here);
     let funds = funds(line, stored, view, used);
-    funds.unspent() + quota::withheld_beside(&funds, line, stored, view, used)
+    funds.unspent() + quota::withheld_beyond_funds(&funds, line, stored, view, used)
 }
 
 /// Three estimates of what a quota can pay, the largest first: with the tokens that other regions could
 /// return, with only those that are free in the pool, and from the region's store alone.
-pub fn payable_of(line: &Line<'_>, view: &View) -> [Tokens; 3] {
+pub fn payable_token_estimates(line: &Line<'_>, view: &View) -> [Tokens; 3] {
     let funds = funds_of(line, view);
     let at_hand = funds.in_reach() - funds.lease.map_or(Tokens::ZERO, |lease| lease.from_others);
     [funds.in_reach(), at_hand, funds.here.min(at_hand)]
@@ -113,7 +113,7 @@ pub fn verdict_of(
                 (not_refunded(order, line, stored, view), order.is_store_down());
             verdict
         }
-        (_, None) if line.is_undivided() => {
+        (_, None) if line.is_undivided_refund() => {
             LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, false)
         }
         (_, None) if line.is_idle() => LimitVerdict::unavailable(reported, descriptor, Tokens::ZERO, true),
@@ -145,7 +145,7 @@ pub fn verdict_of(
     verdict.window = line.window().filter(|_| line.stored().is_some()).map(|window| window.length());
     if let Some(pause) = line.paused() {
         let funds = line.stored().map(|stored| funds(line, stored, view, used));
-        verdict = verdict.paused(sharing::wait_after(line, pause, funds));
+        verdict = verdict.paused(sharing::retry_time_when_paused(line, pause, funds));
     }
     if line.is_suspended { verdict.suspended() } else { verdict }
 }
@@ -156,7 +156,7 @@ pub fn verdict_of(
 fn is_solvent(order: &Order<'_>, line: &Line<'_>, funds: &Funds) -> Option<bool> {
     (line.terms.has(Fallback::Pool) && funds.lease.is_some()).then_some(())?;
     let is_report = line.rule == ChargeRule::Reported;
-    match funds.here + funds.leasable >= line.least_to_pass() {
+    match funds.here + funds.leasable >= line.zero_cost_tokens_needed() {
         true => is_report.then_some(true),
         false => {
             (line.policy.is_sole && (is_report || order.outcome != OrderOutcome::Admitted)).then_some(false)
@@ -174,7 +174,7 @@ fn unmet_charge(order: &Order<'_>, index: usize) -> UnmetCharge {
         needed_now: same()
             .map(|other| other.cost_to_take().or_zero())
             .sum::<Tokens>()
-            .max(line.least_to_pass()),
+            .max(line.zero_cost_tokens_needed()),
         retry_cost: same().map(|other| other.cost_to_judge().or_zero()).sum(),
     }
 }

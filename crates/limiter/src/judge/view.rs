@@ -73,7 +73,7 @@ pub struct View {
     /// missed.
     pub pool_lacks_refill: bool,
     /// Whether a refund that overflows a token bucket would reach the pool.
-    pub passes_refunds: bool,
+    pub refunds_reach_pool: bool,
     /// For a pooled quota that has changed to `split`: the region's share of the next window.
     pub split_share: Option<Tokens>,
     pub losses: BucketLosses,
@@ -93,14 +93,14 @@ pub struct BucketLosses {
     /// The time since the region's store lost its data.
     pub age: Option<Micros>,
     /// The tokens of the region's reserve that count as spent even if the bucket is unused.
-    pub of_reserve: Tokens,
+    pub lost_of_reserve: Tokens,
     /// The tokens that count as spent in an unused token bucket that holds the whole limit.
-    pub of_whole: Tokens,
+    pub lost_of_whole_limit: Tokens,
 }
 
 impl BucketLosses {
     /// The tokens that count as spent in every bucket of the line's policy.
-    pub fn of_every_bucket(&self, line: &Line<'_>) -> Tokens {
+    pub fn lost_in_every_bucket(&self, line: &Line<'_>) -> Tokens {
         self.part.map_or(Tokens::ZERO, |part| part.of_tokens(line.reported_limit().cost_max()))
     }
 
@@ -178,7 +178,7 @@ impl View {
 
     /// The reserves of other regions that nothing shows to be spent: see [`ReachDetails::unseen_reserves`].
     /// Without a reading of the pool, all of them are presumed unspent.
-    pub fn unseen_elsewhere(&self, line: &Line<'_>) -> Tokens {
+    pub fn unseen_reserves_elsewhere(&self, line: &Line<'_>) -> Tokens {
         let all = || (line.size() - line.share().burst - line.policy.pool_capacity).or_zero();
         self.reach().map_or_else(all, |reach| reach.details().unseen_reserves)
     }
@@ -211,7 +211,7 @@ impl View {
 
     /// An upper bound on the tokens that waiting for leases can bring, if the store has `leased` this much
     /// capacity already. Unbounded without a recent reading of the pool.
-    pub fn most_from_waiting(&self, leased: Tokens) -> Tokens {
+    pub fn max_tokens_from_waiting(&self, leased: Tokens) -> Tokens {
         match self.reach_reading.filter(|reading| reading.age < READING_AGE_MAX) {
             Some(ReachReading { was_granted_nothing: true, reach, .. }) => {
                 reach.moving(leased, self.last_request).or_zero()

@@ -5,8 +5,8 @@
 
 pub use super::one::{ActivePolicy, PastWindows};
 
-use super::changes::{self, BucketPast};
-use super::checked_first::CheckedFirst;
+use super::changes::{self, BucketLimitHistory};
+use super::checked_first::CostFreeCheckFlags;
 use super::customers::{ActiveCustomers, PolicyRef};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -235,9 +235,9 @@ impl ActivePolicies {
                 policy.versions =
                     changes::versions((former, before.customers.layouts.get(&policy.id)), policy, now);
             }
-            policy.changes = BucketPast::of_policy(policy).changes(policy.shape, None, self.customers.region);
+            policy.changes = BucketLimitHistory::of_policy(policy).changes(policy.shape, None, self.customers.region);
         }
-        if before.is_known() && self.policies().any(changes::follows_customers) {
+        if before.is_known() && self.policies().any(changes::tracks_customer_limits) {
             let (old, new) = (&before.customers, &mut self.customers);
             new.changes = old.changes.updated(&old.customer_map, &new.customer_map, now);
         }
@@ -280,6 +280,6 @@ fn override_policy(metrics: &Metrics) -> ActivePolicy {
         ..Policy::new(Limit::TokenBucket(TokenBucket { amount: 0, per: Unit::Second, burst: 0 }), Mode::Split)
     };
     let mut policy = ActivePolicy::new(u32::MAX, Arc::new(policy), None, Share::default(), None, metrics);
-    policy.checked_first = CheckedFirst::for_overrides();
+    policy.checked_first = CostFreeCheckFlags::for_overrides();
     policy
 }

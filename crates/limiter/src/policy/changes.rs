@@ -78,16 +78,16 @@ impl PlanChanges {
         shared: &'a ActivePolicy,
         customer_map: &'a Customers,
         id: CustomerId,
-    ) -> Option<BucketPast<'a>> {
-        if !follows_customers(shared) {
+    ) -> Option<BucketLimitHistory<'a>> {
+        if !tracks_customer_limits(shared) {
             return None;
         }
         let former_terms = self.by_customer.get(&id);
         if former_terms.is_none() && shared.versions.0.is_empty() {
             return None;
         }
-        let past = BucketPast::new(shared, terms_in(customer_map, id), former_terms);
-        (!past.has_same_limits(&BucketPast::new(shared, None, None))).then_some(past)
+        let past = BucketLimitHistory::new(shared, terms_in(customer_map, id), former_terms);
+        (!past.has_same_limits(&BucketLimitHistory::new(shared, None, None))).then_some(past)
     }
 }
 
@@ -96,7 +96,7 @@ fn terms_in(customer_map: &Customers, id: CustomerId) -> Option<&CustomerTerms> 
 }
 
 /// The limits that one bucket has had.
-pub(super) struct BucketPast<'a> {
+pub(super) struct BucketLimitHistory<'a> {
     /// The periods in which the bucket had an earlier limit, oldest first. Each period's limit or layout
     /// differs from the next one's.
     periods: Vec<LimitPeriod<'a>>,
@@ -112,7 +112,7 @@ struct LimitPeriod<'a> {
     version: Option<&'a FormerPolicy>,
 }
 
-impl<'a> BucketPast<'a> {
+impl<'a> BucketLimitHistory<'a> {
     pub(super) fn of_policy(policy: &'a ActivePolicy) -> Self {
         Self::new(policy, None, None)
     }
@@ -188,11 +188,11 @@ impl<'a> BucketPast<'a> {
             kept_until = kept_until.max(self.kept_until(index));
             if kept_until <= now {
                 first = index + 1;
-            } else if period.until + settling_time(&next.limit) <= next.until {
+            } else if period.until + time_until_surely_full(&next.limit) <= next.until {
                 first = index;
             }
         }
-        let until = kept_until.min(last.until + settling_time(&self.present));
+        let until = kept_until.min(last.until + time_until_surely_full(&self.present));
         (first < earlier.len() && now < until).then(|| (&self.periods[first..], until))
     }
 
@@ -201,10 +201,10 @@ impl<'a> BucketPast<'a> {
     fn kept_until(&self, index: usize) -> Micros {
         let (own, later) = (&self.periods[index], &self.periods[index..]);
         // A bucket with a pool expires by the rate of its reserve alone.
-        let lasts = if own.policy.mode == Mode::Split { settling_time(&own.limit) } else { KEEP_MAX };
+        let lasts = if own.policy.mode == Mode::Split { time_until_surely_full(&own.limit) } else { KEEP_MAX };
         let limits = later.iter().skip(1).map(|period| &period.limit).chain([&self.present]);
         later.iter().zip(limits).fold(own.until + lasts, |kept, (ended, next)| match ended.until < kept {
-            true => kept.max(ended.until + settling_time(next)),
+            true => kept.max(ended.until + time_until_surely_full(next)),
             false => kept,
         })
     }
@@ -230,7 +230,7 @@ impl LimitPeriod<'_> {
 
 /// The time after which an unused bucket is certainly full, even after a debt of one burst and an overdraft.
 /// A bucket without a pool has also expired from the store by then.
-pub(super) fn settling_time(limit: &Limit) -> Micros {
+pub(super) fn time_until_surely_full(limit: &Limit) -> Micros {
     let Limit::TokenBucket(bucket) = limit else { return Micros::ZERO };
     let fill = bucket.rate().time_for(bucket.burst()).map_or(KEEP_MAX, |fill| fill.min(KEEP_MAX));
     fill.percent(300) + LINGER_MAX
@@ -242,7 +242,7 @@ fn layout(policy: &Policy) -> (Mode, u32) {
 }
 
 /// Whether the store is told when the limits of this policy's customers have changed.
-pub(super) fn follows_customers(policy: &ActivePolicy) -> bool {
+pub(super) fn tracks_customer_limits(policy: &ActivePolicy) -> bool {
     tracks_limit_changes(policy) && policy.policy.plans.is_some()
 }
 

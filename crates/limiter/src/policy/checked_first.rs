@@ -14,9 +14,9 @@ const OVERRIDE_FLAGS: usize = 16_384;
 /// Whether a gateway has checked a limit without a cost: one flag for a policy, or a table of flags for limit
 /// overrides.
 #[derive(Debug)]
-pub struct CheckedFirst(Box<[AtomicBool]>);
+pub struct CostFreeCheckFlags(Box<[AtomicBool]>);
 
-impl CheckedFirst {
+impl CostFreeCheckFlags {
     pub(super) fn for_policy() -> Self {
         Self(Box::new([AtomicBool::new(false)]))
     }

@@ -437,7 +437,7 @@ impl ClusterTime {
     /// The store presumes a quota's counts lost if the window started at or before the returned time.
     /// `emptied_at` is the monotonic time at which the store lost its data.
     #[must_use]
-    pub fn last_start_lost(&self, emptied_at: Micros) -> Option<Micros> {
+    pub fn latest_lost_window_start(&self, emptied_at: Micros) -> Option<Micros> {
         self.read_anchors(|anchors| emptied_at + anchors.anchor.ahead() + START_MARGIN)
     }
 }

@@ -9,7 +9,7 @@
 //! Policies with customers are left out, because each customer's changes of plan would be missing.
 
 use super::active::ActivePolicies;
-use super::changes::{settling_time, tracks_limit_changes};
+use super::changes::{time_until_surely_full, tracks_limit_changes};
 use super::former::{FormerPolicy, FormerValues};
 use super::one::ActivePolicy;
 use quorate_clock as clock;
@@ -77,7 +77,7 @@ impl Histories {
     #[must_use]
     pub fn of(active: &ActivePolicies, ahead: Micros) -> Self {
         let is_needed = |policy: &&ActivePolicy| {
-            let until = |last: Micros| last + settling_time(&policy.policy.limit);
+            let until = |last: Micros| last + time_until_surely_full(&policy.policy.limit);
             policy.policy.plans.is_none()
                 && policy.changes.last().is_some_and(|last| clock::now() < until(last))
         };
@@ -91,7 +91,7 @@ impl Histories {
 
     /// Gives a `policy` its former versions, if their list ends in the policy's current version. The times in
     /// the list are on a clock that is `ahead` of the daemon's.
-    pub fn hand_to(&self, policy: &mut ActivePolicy, ahead: Micros) {
+    pub fn restore_versions_of(&self, policy: &mut ActivePolicy, ahead: Micros) {
         let Some((former, present)) = self.0.get(&policy.id) else { return };
         if tracks_limit_changes(policy)
             && policy.policy.plans.is_none()

@@ -4,7 +4,7 @@
 //! a region may spend without a lease. The *member* is the region's Raft node, and *replicas* are the
 //! region's other daemons. A *permit* is one slot of a concurrency limit.
 
-use super::checked_first::CheckedFirst;
+use super::checked_first::CostFreeCheckFlags;
 use super::cluster_time::ClusterTime;
 use super::former::{FormerPolicy, FormerValues, LimitChanges};
 use quorate_pool::{KnownCapacity, WindowsUntil};
@@ -79,7 +79,7 @@ pub struct ActivePolicy {
     /// The tokens that top-ups have added to this bucket's quota. They end with its window.
     pub topped_up: Tokens,
     /// Whether a gateway has checked this limit with a descriptor that has no cost of its own.
-    pub(crate) checked_first: CheckedFirst,
+    pub(crate) checked_first: CostFreeCheckFlags,
     bound: Option<(Rate, Tokens)>,
     /// The policy's counters. Copies of the policy for single buckets share them.
     pub metrics: Arc<PolicyMetrics>,
@@ -238,7 +238,7 @@ impl ActivePolicy {
             pool_capacity,
             settled_pool: pool_capacity,
             topped_up: Tokens::ZERO,
-            checked_first: CheckedFirst::for_policy(),
+            checked_first: CostFreeCheckFlags::for_policy(),
             bound: division.map(|d| (d.rate, d.burst + d.overshoot())),
             count: CountKind::of(&policy),
             metrics,
@@ -255,7 +255,7 @@ impl ActivePolicy {
 
     /// The parts of the pool's calculation that this policy already has, for a bucket in this `window`: the
     /// limit's division and the pool's capacity. Passing them saves the pool from computing them again.
-    pub(crate) fn known_in(&self, window: Option<Window>) -> KnownCapacity<'_> {
+    pub(crate) fn known_capacity_in(&self, window: Option<Window>) -> KnownCapacity<'_> {
         let division = self.division.as_ref().filter(|_| self.policy.plans.is_some());
         let holdings = division.map(|division| (division, self.pool_capacity));
         KnownCapacity { holdings, ..KnownCapacity::only(window) }
@@ -295,7 +295,7 @@ impl ActivePolicy {
     /// Whether the pool has counted a different number of [capacity moves](CapacityMoves) between reserve and
     /// pool than this policy has. The pool's level and the reserve's level then belong to different divisions
     /// of the limit, and must not be added. Moves are counted only where one region serves.
-    pub fn differs_in_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
+    pub fn differs_in_capacity_moves(&self, count: impl FnOnce() -> Option<u32>) -> bool {
         self.is_sole && count().is_some_and(|count| count != self.policy.moves)
     }
 

@@ -4,7 +4,7 @@
 //! The *reserve* is the part of a limit that a region may spend without a lease.
 
 use super::active::ActivePolicies;
-use super::changes::{BucketPast, follows_customers};
+use super::changes::{BucketLimitHistory, tracks_customer_limits};
 use super::one::ActivePolicy;
 use quorate_quota::amount::Rate;
 use quorate_quota::bucket::{BucketId, Slowdowns};
@@ -29,7 +29,7 @@ impl ActivePolicies {
             plans.sort_unstable();
             plans.dedup();
             for plan in plans {
-                let past = BucketPast::on_terms(policy, &CustomerTerms { plan, ..CustomerTerms::default() });
+                let past = BucketLimitHistory::on_terms(policy, &CustomerTerms { plan, ..CustomerTerms::default() });
                 past.add_slowdowns(&mut all, self.customers.layouts.get(&policy.id), self.customers.region);
             }
         }
@@ -44,7 +44,7 @@ impl ActivePolicies {
         let changes =
             new.changes_since(old.revision()).filter(|changes| !changes.is_empty() && before.is_known());
         let Some(changes) = changes else { return all };
-        for policy in self.in_order().filter(|policy| follows_customers(policy)) {
+        for policy in self.in_order().filter(|policy| tracks_customer_limits(policy)) {
             let ([only], Some(former)) = (&policy.policy.matches[..], before.policy(policy.id)) else {
                 continue;
             };

@@ -173,7 +173,7 @@ impl Backlog {
     }
 
     /// Whether the store has yet to get a charge of the quota with this [key](DeferredCost::key).
-    pub fn holds_charge(&self, key: BucketId) -> bool {
+    pub fn has_unsent_quota_charge(&self, key: BucketId) -> bool {
         self.charged.contains_key(&key) || self.sums.get(&key).is_some_and(charges_quota)
     }
 

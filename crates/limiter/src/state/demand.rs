@@ -248,7 +248,7 @@ impl BucketDemand {
     }
 
     /// Whether the level has been [doubted](Self::doubt_level) since the last call.
-    pub fn take_doubt(&self) -> bool {
+    pub fn take_level_doubt(&self) -> bool {
         self.is_level_doubted.swap(false, Ordering::Relaxed)
     }
 
@@ -272,7 +272,7 @@ impl BucketDemand {
 
     /// The largest cost that the store has denied. This call resets the value, unless requests are waiting
     /// for a lease.
-    pub fn take_largest_unfit(&self) -> Option<Tokens> {
+    pub fn take_largest_denied_cost(&self) -> Option<Tokens> {
         let cost = match self.waiting().is_positive() {
             true => self.largest_unfit.load(Ordering::Relaxed),
             false => self.largest_unfit.swap(0, Ordering::Relaxed),

@@ -40,7 +40,7 @@ const VOUCHER: i64 = 1_000_000;
 const WARN_EVERY: Micros = Micros::seconds(10);
 /// Customers' buckets with further keys may exceed the cap on stored buckets by that cap divided by this.
 /// They get no extra room once the store holds twice the cap.
-const ROOM_PART: u64 = 4;
+const EXTRA_ROOM_DIVISOR: u64 = 4;
 /// The least time for which a bucket beyond the cap counts against its customer's extra room. A lease may
 /// keep the bucket in the store that long.
 const ROOM_LASTS_MIN: Micros = Micros::seconds(3_600);
@@ -154,7 +154,7 @@ impl NewBucketLimit {
     }
 
     /// The number of new buckets that callers have asked for since the last call, admitted or not.
-    pub fn take_wanted(&self) -> u64 {
+    pub fn take_requested_buckets(&self) -> u64 {
         u64::try_from(std::mem::take(&mut lock(&self.budget).wanted)).unwrap_or(u64::MAX)
     }
 
@@ -165,7 +165,7 @@ impl NewBucketLimit {
     }
 
     /// Adds to the number of new buckets that callers have asked for, such as those that a replica reports.
-    pub fn add_brought(&self, buckets: u64) {
+    pub fn add_requested_buckets(&self, buckets: u64) {
         self.brought.fetch_add(buckets, Ordering::Relaxed);
     }
 
@@ -234,7 +234,7 @@ impl NewBucketLimit {
         if self.is_full() {
             return Err(CreationRefusal::Full);
         }
-        self.add_brought(u64::try_from(buckets).unwrap_or(0));
+        self.add_requested_buckets(u64::try_from(buckets).unwrap_or(0));
         let mut budget = lock(&self.budget);
         budget.wanted = budget.wanted.saturating_add(buckets);
         if budget.take(caller, buckets, now) {
@@ -247,7 +247,7 @@ impl NewBucketLimit {
     /// Admits a customer's bucket with further keys despite a `refusal`, from the extra room beyond the cap
     /// that refused it. The bucket `lasts` this long, and `daemons` is the number of daemons that share the
     /// store. See [`KeyRoom::take`].
-    pub(crate) fn take_room(
+    pub(crate) fn take_extra_bucket_room(
         &self,
         refusal: CreationRefusal,
         (room_user, daemons): (RoomUser, usize),
@@ -255,7 +255,7 @@ impl NewBucketLimit {
         now: Micros,
     ) -> Result<(), Micros> {
         if refusal == CreationRefusal::Full {
-            let room = if self.stored() / 2 < self.stored_max() { self.stored_max() / ROOM_PART } else { 0 };
+            let room = if self.stored() / 2 < self.stored_max() { self.stored_max() / EXTRA_ROOM_DIVISOR } else { 0 };
             let size = usize::try_from(room).unwrap_or(usize::MAX) / daemons.max(1);
             return self.beyond_cap.take(room_user, size, lasts.max(ROOM_LASTS_MIN), now);
         }
@@ -306,7 +306,7 @@ struct CreationBudget {
     at: Micros,
     callers: HashMap<Caller, CallerBudget>,
     swept: Micros,
-    /// The number of new buckets that callers have asked for since the last `take_wanted`.
+    /// The number of new buckets that callers have asked for since the last `take_requested_buckets`.
     wanted: usize,
 }
 

@@ -191,8 +191,8 @@ impl PoolView {
         let copy = match &self.source {
             PoolSource::Local(_) => {
                 let reach = self.read(|pool, now, me| {
-                    let has_moved = policy.differs_in_moves(|| pool.moves(policy.id));
-                    let of = (policy.id, bucket, policy.known_in(window));
+                    let has_moved = policy.differs_in_capacity_moves(|| pool.moves(policy.id));
+                    let of = (policy.id, bucket, policy.known_capacity_in(window));
                     (!has_moved).then(|| pool.reach_with_known_capacity(of, self.time_in(pool, now), me))?
                 })??;
                 PoolCopy::of(reach.level(), Some(reach))

@@ -27,7 +27,7 @@ const GENERATION_MAX: usize = 50_000;
 
 /// Tracks the recovery after an outage or data loss of the store. Times are on the daemon's clock.
 #[derive(Default)]
-pub struct AfterOutage {
+pub struct StoreRecovery {
     loss_until: AtomicI64,
     backlog_until: AtomicI64,
     spent: Mutex<RecentSpending>,
@@ -58,7 +58,7 @@ impl RecentSpending {
     }
 }
 
-impl AfterOutage {
+impl StoreRecovery {
     /// Notes that the backlog is being sent, which extends the recovery by `AFTER_BACKLOG`.
     pub fn note_backlog(&self, store: &impl Store) {
         self.backlog_until.store((clock::now() + AFTER_BACKLOG).0, Relaxed);
@@ -92,7 +92,7 @@ impl AfterOutage {
 
     /// After a recent data loss, reserves the `cost` in this daemon's in-memory count of admitted tokens.
     /// `None` if there was no such loss, or if the cost would take that count over the limit.
-    pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<SetAside<'_>> {
+    pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<ReservedCost<'_>> {
         let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()
             || spent.of(&bucket, refill) + cost.max(policy.policy.scale.one()) > refill.cap
@@ -100,20 +100,20 @@ impl AfterOutage {
             return None;
         }
         spent.add(bucket, refill, cost);
-        Some(SetAside { spent: &self.spent, bucket, refill, cost })
+        Some(ReservedCost { spent: &self.spent, bucket, refill, cost })
     }
 }
 
 /// A cost that is reserved in this daemon's count of admitted tokens until this guard is dropped. It keeps
 /// concurrent requests from counting on the same tokens.
-pub struct SetAside<'a> {
+pub struct ReservedCost<'a> {
     spent: &'a Mutex<RecentSpending>,
     bucket: BucketId,
     refill: LimitRefill,
     cost: Tokens,
 }
 
-impl Drop for SetAside<'_> {
+impl Drop for ReservedCost<'_> {
     fn drop(&mut self) {
         lock(self.spent).add(self.bucket, LimitRefill { since: clock::now(), ..self.refill }, -self.cost);
     }

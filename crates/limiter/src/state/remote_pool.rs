@@ -175,7 +175,7 @@ impl RemotePool {
 
     /// Whether the cached readings of these buckets may be inconsistent with each other. That is so if one
     /// has changed after the oldest of them arrived.
-    pub(crate) fn are_out_of_step(&self, buckets: impl Iterator<Item = BucketId> + Clone) -> bool {
+    pub(crate) fn are_readings_inconsistent(&self, buckets: impl Iterator<Item = BucketId> + Clone) -> bool {
         let state = lock(&self.state);
         let cached = buckets.filter_map(|bucket| state.levels.get(&bucket));
         let oldest = cached.clone().filter_map(|cached| Some(cached.level?.1)).min();

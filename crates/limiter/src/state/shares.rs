@@ -91,7 +91,7 @@ impl SharedBuckets {
     pub(crate) fn note_unranked(&self, shared: &Arc<SharedBucket>) {
         let mut unranked = lock(&self.unranked);
         if unranked.len() < ENTRIES_MAX {
-            unranked.push_back((clock::now() + bucket::SUMMARY_FOR, Arc::downgrade(shared)));
+            unranked.push_back((clock::now() + bucket::RANKING_INTERVAL, Arc::downgrade(shared)));
         } else {
             shared.clear_unranked();
         }

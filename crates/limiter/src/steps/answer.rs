@@ -64,7 +64,7 @@ pub fn verdict(
         unpaid.flat_map(|(limit, _)| &mut limit.payment).for_each(|payment| payment.paid = 0);
     }
     debug_assert!(
-        !verdict.allowed || !matches!(order.outcome, OrderOutcome::Denied | OrderOutcome::DeniedForGood)
+        !verdict.allowed || !matches!(order.outcome, OrderOutcome::Denied | OrderOutcome::DeniedWithoutRetry)
     );
     verdict.is_uncertain = order.outcome == OrderOutcome::StoreDown(StoreError::Unknown);
     verdict

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 /// How long the store keeps the count of an estimate that has been settled. Once the count is gone, its
 /// absence tells the Raft log that the estimate is settled.
-const CLOSED_FOR: Micros = Micros::seconds(15);
+const SETTLED_COUNT_TTL: Micros = Micros::seconds(15);
 /// The retry time of a request that would fit without the open estimates.
 const RETRY_AFTER: Micros = Micros::seconds(5);
 
@@ -45,7 +45,7 @@ pub fn counter<'c, 'a: 'c>(
 ) -> Option<(Counter, i64)> {
     let at = step.windows_at;
     let (label, ttl, cost) = match step.estimate.as_ref()? {
-        EstimateStep::Close(_) => (EstimateLabel::Closed, CLOSED_FOR, -1),
+        EstimateStep::Close(_) => (EstimateLabel::Closed, SETTLED_COUNT_TTL, -1),
         EstimateStep::Open(request_id) => {
             let (until, request_id) = (at + step.limits.lifetime, request_id.clone());
             (

@@ -74,7 +74,7 @@ fn shows_raised_limit(line: &Line<'_>, view: &View) -> bool {
 
 fn has_taken_nothing(order: &Order<'_>) -> bool {
     match order.outcome {
-        OrderOutcome::Denied | OrderOutcome::DeniedForGood => {
+        OrderOutcome::Denied | OrderOutcome::DeniedWithoutRetry => {
             order.lines.iter().all(|line| line.rule == ChargeRule::Fitting)
         }
         // A receipt would make the next attempt look like a retry.

@@ -6,7 +6,7 @@
 //! is the region's Redis, or its in-memory substitute.
 
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
-use crate::fair_share::{FairShare, KeptBack, Paused, SharingState};
+use crate::fair_share::{FairShare, RequestFloor, Paused, SharingState};
 use crate::line::{Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
@@ -77,7 +77,7 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
     let sharer = Sharer { class, tenant };
-    Some(FairShare { bucket, sharer, name, kept_back: None, is_taking: false, is_demand_counted: false })
+    Some(FairShare { bucket, sharer, name, kept_back: None, is_cost_in_flight: false, is_demand_counted: false })
 }
 
 /// Counts each shared line's cost as taken, and sets the floor that it must leave. Call this before each
@@ -92,16 +92,16 @@ pub fn before_take(core: &Core, order: &mut Order<'_>, terms: Option<&[TakeTerms
         let floor = fair_share.take(sharing, cost);
         let kept_back = (line.rule != ChargeRule::Reported && cost >= Tokens::ZERO).then(|| {
             let (size, in_pool, whole_size) = floor_basis(core, line, fair_share, (source, is_store_down));
-            KeptBack { floor, cost, size, in_pool, whole_size }
+            RequestFloor { floor, cost, size, in_pool, whole_size }
         });
         line.fair_share_mut()
             .into_iter()
-            .for_each(|fair_share| (fair_share.kept_back, fair_share.is_taking) = (kept_back, true));
+            .for_each(|fair_share| (fair_share.kept_back, fair_share.is_cost_in_flight) = (kept_back, true));
     }
 }
 
 /// The amounts from which the line's floor is computed: the `size`, `in_pool` and `whole_size` of its
-/// [`KeptBack`].
+/// [`RequestFloor`].
 fn floor_basis(
     core: &Core,
     line: &Line<'_>,
@@ -172,7 +172,7 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
         let next = sharing_if_fair_by(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
         let Some(fair_share) = line.fair_share_mut() else { continue };
-        (fair_share.is_taking, fair_share.is_demand_counted) = (false, fair_share.is_demand_counted || asks);
+        (fair_share.is_cost_in_flight, fair_share.is_demand_counted) = (false, fair_share.is_demand_counted || asks);
         if let Some((kept_back, floor)) = fair_share.kept_back.as_mut().zip(next) {
             kept_back.floor = floor;
         }

@@ -65,7 +65,7 @@ pub fn link<'a>(
 
 /// Removes the line of each credit whose size is 0 and that gets no part of a refund. Its quotas then answer
 /// alone, as they do for a charge. Call this once the costs are divided.
-pub fn unlink_empty(order: &mut Order<'_>) {
+pub fn remove_empty_credits(order: &mut Order<'_>) {
     let is_empty = |line: &Line<'_>| line.is_credit() && line.is_idle() && !line.size().is_positive();
     if !order.lines.iter().any(is_empty) {
         return;
@@ -213,7 +213,7 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
         let credit = &order.lines[payers.credit];
         if credit.whole_cost() < Tokens::ZERO && !order.is_settlement() {
             let lines = order.lines[payers.all()].iter_mut();
-            lines.for_each(|line| change_portion(line, |portion| portion.is_undivided = true));
+            lines.for_each(|line| change_portion(line, |portion| portion.is_undivided_refund = true));
         } else if error != StoreError::Unknown
             && credit.rule == ChargeRule::Fitting
             && !is_plan_empty(order, payers)
@@ -224,12 +224,12 @@ pub fn fall_back(order: &mut Order<'_>, error: StoreError) {
 }
 
 /// Records the debts that the store's answer shows on the order's plans, so that their credit can [pay them
-/// later](Portion::backs_plan).
+/// later](Portion::covers_quota_debt).
 ///
 /// Call this only once the request itself will move no more tokens to credit. Otherwise the same tokens would
 /// be moved twice: credit would pay again, and the quota would have no room for the refund.
 pub fn note_debts(core: &Core, order: &Order<'_>) {
-    for payers in order.backed_plans() {
+    for payers in order.plans_covered_by_credit() {
         let peak = order.lines[payers.quotas()].iter().map(debt_of).fold(Tokens::ZERO, Tokens::max);
         if peak.is_positive() && order.is_answered() && !order.is_skipped() {
             let Some(plan) = charged_plan(core, order, payers) else { continue };

@@ -6,7 +6,7 @@
 
 use super::{sources, usage};
 use crate::charge::{ChargeKind, ChargeRule};
-use crate::fair_share::KeptBack;
+use crate::fair_share::RequestFloor;
 use crate::line::{Fallback, Line, TokenSource};
 use crate::order::OrderStep;
 use crate::policy::active::ActivePolicy;
@@ -119,7 +119,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         }
         _ => (bucket, policy.shape, policy.initial_for_store()),
     };
-    let must_find = if cost == Tokens::ZERO { line.least_to_pass() } else { Tokens::ZERO };
+    let must_find = if cost == Tokens::ZERO { line.zero_cost_tokens_needed() } else { Tokens::ZERO };
     let spent_min = line.payer_state().spent_min();
     // A refund must be accepted even by a bucket in debt. That holds also if the whole refund was dropped as
     // excess, so that its cost is now zero.
@@ -136,7 +136,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
         refund_age: line.refund_age,
     };
     if let Some(kept) = line.kept_back() {
-        keep_back(&mut debt, line, kept);
+        add_floor_to_debt_rule(&mut debt, line, kept);
     }
     if let Some(again) = line.cost_of_retry() {
         debt.must_leave = line.overdraft() + line.owed + again;
@@ -146,7 +146,7 @@ pub fn bucket_charge(line: &Line<'_>) -> TakeCharge {
 }
 
 /// Adds to the `debt` rule the floor that the line must leave for other priority classes and tenants.
-fn keep_back(debt: &mut DebtRule, line: &Line<'_>, kept: &KeptBack) {
+fn add_floor_to_debt_rule(debt: &mut DebtRule, line: &Line<'_>, kept: &RequestFloor) {
     match line.terms.source {
         TokenSource::Own | TokenSource::LocalBucket => {
             (debt.must_leave, debt.overdraw) = (debt.must_leave + kept.tokens(), kept.overdraw())
@@ -188,9 +188,9 @@ fn count_charge(line: &Line<'_>) -> Option<CountCharge> {
             ..charge
         });
     }
-    if charge.cost == Tokens::ZERO && line.least_to_pass().is_positive() {
+    if charge.cost == Tokens::ZERO && line.zero_cost_tokens_needed().is_positive() {
         // This charge cannot be counted: the limit is 0, and `Count` acquires no permit.
-        let cost = line.least_to_pass();
+        let cost = line.zero_cost_tokens_needed();
         return Some(CountCharge { cost, action: CountAction::Count, debt_max: None, ..charge });
     }
     Some(charge)

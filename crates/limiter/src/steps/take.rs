@@ -13,7 +13,7 @@ use crate::policy::active::{ActivePolicies, ActivePolicy};
 use crate::state::Core;
 use crate::state::denials::Lookup;
 use crate::state::last_use;
-use crate::state::recovery::SetAside;
+use crate::state::recovery::ReservedCost;
 use quorate_clock as clock;
 use quorate_quota::amount::Tokens;
 use quorate_quota::counted::CountAction;
@@ -26,7 +26,7 @@ pub enum Retake<'c> {
     /// All lines, on these terms: one for each line.
     On(Vec<TakeTerms>),
     /// All lines on these terms, but the earlier answer stands unless this one admits the request.
-    IfAdmitted(Vec<TakeTerms>, Vec<SetAside<'c>>),
+    IfAdmitted(Vec<TakeTerms>, Vec<ReservedCost<'c>>),
     /// Only the lines with these indices, on these terms. They belong to shadow policies and cannot deny, so
     /// the request's outcome stands.
     OnlyLines(Vec<(usize, TakeTerms)>),
@@ -178,7 +178,7 @@ pub async fn again_unreported<S: Store>(
         // request.
         Err(_) if order.is_served_without_store() => return Err(StoreError::Unknown),
         Ok(None) | Err(_) if order.outcome == OrderOutcome::Denied => {
-            order.outcome = OrderOutcome::DeniedForGood
+            order.outcome = OrderOutcome::DeniedWithoutRetry
         }
         Ok(None) | Err(_) => {}
     }

@@ -147,7 +147,7 @@ pub fn refunded_after_loss(core: &Core, store: &impl Store, line: &Line<'_>) -> 
 
 /// The usage charge that refunds usage from before a data loss. It keeps the store's count plus the usage in
 /// the log (`elsewhere`) at 0 or above.
-pub fn refund_of_lost(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
+pub fn refund_of_lost_usage(line: &Line<'_>, elsewhere: i64) -> Option<UsageCharge> {
     let Counter { bucket, ttl, .. } = *line.counter.as_deref()?;
     // The label needs no descriptor values, since the pool's usage row has them already.
     let label = label_of(line, Values::of(std::iter::empty::<(&str, &str)>()))?;

@@ -29,7 +29,7 @@ use tracing::field::Empty;
 const WINDOW_END_MARGIN: Micros = Micros::millis(10);
 /// The longest that a request on a replica waits during a partition. Within this time the member puts into
 /// the store the lease that the region keeps under `on_partition: keep`.
-const KEPT_WAIT_MAX: Micros = Micros::millis(100);
+const PARTITION_WAIT_MAX: Micros = Micros::millis(100);
 /// The longest wait after a failed lease request: the next one probably fails too.
 const BLOCKED_WAIT_MAX: Micros = Micros::millis(250);
 
@@ -53,7 +53,7 @@ pub struct Wait<'c> {
     decided_before: Tokens,
     has_asked_again: bool,
     /// Whether the request is also queued on the buckets in which it fitted at first.
-    awaits_others: bool,
+    is_queued_on_all_buckets: bool,
     has_retried: bool,
     /// How the wait ends. Set once the next attempt is the last.
     ending: Option<WaitOutcome>,
@@ -121,7 +121,7 @@ impl<'c> Wait<'c> {
             installs_seen: installs(order),
             decided_before: decided_cost(order),
             has_asked_again: false,
-            awaits_others: false,
+            is_queued_on_all_buckets: false,
             has_retried: false,
             ending: None,
             span: trace::child(|| trace_span!("wait for lease", outcome = Empty)),
@@ -136,8 +136,8 @@ impl<'c> Wait<'c> {
         }
         // Queue on the request's other limits only if the denying ones may be served. Otherwise a flood of
         // denied requests would draw those limits' tokens into this region.
-        if order.lines.len() > 1 && !self.awaits_others && order.denying().all(may_be_served) {
-            self.await_others(core, order);
+        if order.lines.len() > 1 && !self.is_queued_on_all_buckets && order.denying().all(may_be_served) {
+            self.queue_on_fitting_buckets(core, order);
         }
         self.ending = self.next_change(core, order).await.err();
         let is_last_answer_final = self.ending == Some(WaitOutcome::Denied) && self.has_retried;
@@ -191,7 +191,7 @@ impl<'c> Wait<'c> {
     /// So such a line is returned only if no queued line denies.
     fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
         let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
-        let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.awaits_others || self.awaited[at]);
+        let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.is_queued_on_all_buckets || self.awaited[at]);
         if queued.is_empty() { others } else { queued }
     }
 
@@ -199,8 +199,8 @@ impl<'c> Wait<'c> {
     ///
     /// The denied request has taken nothing from those buckets. Without this, the region would return their
     /// tokens to the pool meanwhile, or lease too few for all the requests that retry together.
-    fn await_others(&mut self, core: &Core, order: &mut Order<'_>) {
-        self.awaits_others = true;
+    fn queue_on_fitting_buckets(&mut self, core: &Core, order: &mut Order<'_>) {
+        self.is_queued_on_all_buckets = true;
         for (line, _) in order.lines.iter_mut().zip(&self.awaited).filter(|(_, awaited)| !**awaited) {
             let (cost, Some(level)) = (line.cost_to_take(), line.stored().map(|stored| stored.level)) else {
                 continue;
@@ -241,7 +241,7 @@ impl<'c> Wait<'c> {
         if has_lasted && order.denying().any(|line| is_member_silent(core, line)) {
             core.faults().note_slowness();
         }
-        let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedForGood;
+        let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedWithoutRetry;
         let is_stopped = order.denying().any(|line| !line.may_wait());
         let was_contended = decided_cost(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
@@ -286,7 +286,7 @@ fn max_wait(core: &Core, order: &Order<'_>, views: &[View]) -> Option<Micros> {
         return None;
     }
     if core.pool().outage_outlasts(wait) {
-        return order.denying().all(|line| lacks_kept_part(core, line)).then(|| wait.min(KEPT_WAIT_MAX));
+        return order.denying().all(|line| lacks_lease_kept_in_partition(core, line)).then(|| wait.min(PARTITION_WAIT_MAX));
     }
     Some(wait)
 }
@@ -305,7 +305,7 @@ fn is_worth_a_wait(line: &Line<'_>, view: &View) -> bool {
     // the funds are exact, wherever the tokens are.
     line.is_permits()
         || view.outside_sole_store(line).is_some() && funds.lease_covers(line.cost_to_take())
-        || lacks <= view.most_from_waiting(stored.cap - line.shape().cap)
+        || lacks <= view.max_tokens_from_waiting(stored.cap - line.shape().cap)
 }
 
 /// How long the policy lets a line wait.
@@ -343,7 +343,7 @@ fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
 
 /// Whether this is a replica whose member can supply the line's lease even in a partition, because the region
 /// keeps it under `on_partition: keep`.
-fn lacks_kept_part(core: &Core, line: &Line<'_>) -> bool {
+fn lacks_lease_kept_in_partition(core: &Core, line: &Line<'_>) -> bool {
     lacks_standing(core, line) && line.policy.policy.in_partition() == OnPartition::Keep
 }
 

@@ -2,7 +2,7 @@
 //! whose actual amount the caller has yet to report. An estimate *lapses* if no such report comes. The pool
 //! *books* each estimate when it ends, and this module follows those bookings.
 
-use quorate_limiter::{Core, follow_booking};
+use quorate_limiter::{Core, queue_estimate_correction};
 use quorate_pool::{EstimateReport, Pool, RegionId, UsageReport};
 use quorate_quota::amount::Micros;
 use quorate_quota::estimates::{EstimateLabel, ReportedCost};
@@ -55,7 +55,7 @@ impl EstimateBookings {
         let own = pool.estimate_bookings(seen).map(|(_, booking)| booking).filter(|of| of.region == me);
         for booking in own {
             core.metrics().estimates_lapsed.inc_by(booking.is_lapse.into());
-            follow_booking(core, booking);
+            queue_estimate_correction(core, booking);
             if pool.ended_estimates() > ENDED_KEPT || core.new_buckets().is_half_full() {
                 self.obsolete.push(StoredCount {
                     bucket: booking.estimate,

@@ -21,13 +21,13 @@ use quorate_store::{Charge, ChargeOutcome, Store, StoreError, Take, TakeCharge, 
 const ATTEMPTS: usize = 3;
 
 /// A handle on one of two buckets in the store: the local bucket, or the region's pooled bucket.
-struct BucketSide<'a, S> {
+struct StoredBucketHandle<'a, S> {
     store: &'a S,
     policy: &'a ActivePolicy,
     stored: (BucketId, ReserveShape, AbsentBucket),
 }
 
-impl<'a, S: Store> BucketSide<'a, S> {
+impl<'a, S: Store> StoredBucketHandle<'a, S> {
     fn local(store: &'a S, policy: &'a ActivePolicy, bucket: BucketId) -> Self {
         Self { store, policy, stored: (local_id(bucket), policy.whole_shape(), AbsentBucket::Full) }
     }
@@ -83,7 +83,7 @@ pub(super) async fn take_over<S: Store>(
 ) -> Result<bool, StoreError> {
     let (policy, bucket, whole) = (&*line.policy, line.bucket(), line.policy.whole_shape());
     let (local, pooled) =
-        (BucketSide::local(store, policy, bucket), BucketSide::pooled(store, policy, bucket));
+        (StoredBucketHandle::local(store, policy, bucket), StoredBucketHandle::pooled(store, policy, bucket));
     let (read, now) = local.read().await?;
     if core.faults().lack_of(whole, AbsentBucket::Full, now).is_positive()
         && (!core.link().is_cut_off() || read.level < pooled.read().await?.0.level)
@@ -91,15 +91,15 @@ pub(super) async fn take_over<S: Store>(
         return Ok(false);
     }
     if !planted(Bug::LocalStartsFull) {
-        local.lower(read, whole.cap - known_use(core, &pooled, line, is_cut_off_or_slow).await?).await?;
+        local.lower(read, whole.cap - tokens_known_used(core, &pooled, line, is_cut_off_or_slow).await?).await?;
     }
     Ok(true)
 }
 
 /// How many tokens of the whole limit are used up, as far as the region knows.
-async fn known_use<S: Store>(
+async fn tokens_known_used<S: Store>(
     core: &Core,
-    pooled: &BucketSide<'_, S>,
+    pooled: &StoredBucketHandle<'_, S>,
     line: &Line<'_>,
     is_cut_off_or_slow: bool,
 ) -> Result<Tokens, StoreError> {
@@ -111,7 +111,7 @@ async fn known_use<S: Store>(
     look::current_reach(core, line.policy.id, line.bucket()).await;
     let (own, now) = pooled.read().await?;
     let own = StoreAnswer { level: own.level, cap: own.cap, ..StoreAnswer::default() };
-    Ok(judge::bucket::known_use(line, &own, &look::view_of(core, line, now), lasted))
+    Ok(judge::bucket::tokens_known_used(line, &own, &look::view_of(core, line, now), lasted))
 }
 
 /// Once the pool is reachable again, charges the pooled bucket with what the local bucket has admitted.
@@ -122,8 +122,8 @@ pub(super) async fn hand_back<S: Store>(
     policy: &ActivePolicy,
     bucket: BucketId,
 ) -> Result<(), StoreError> {
-    let (whole, pooled) = (policy.whole_shape(), BucketSide::pooled(store, policy, bucket));
-    let (local, now) = BucketSide::local(store, policy, bucket).read().await?;
+    let (whole, pooled) = (policy.whole_shape(), StoredBucketHandle::pooled(store, policy, bucket));
+    let (local, now) = StoredBucketHandle::local(store, policy, bucket).read().await?;
     let left = local.level + core.faults().lack_of(whole, AbsentBucket::Full, now);
     if left >= whole.cap || policy.period.is_some() || planted(Bug::LocalUseForgotten) {
         return Ok(());
@@ -165,7 +165,7 @@ pub async fn refill<S: Store>(store: &S, policy: &ActivePolicy, bucket: BucketId
     }
     if store.contains(vec![local_id(bucket)]).await?.1 == [true] {
         let most = policy.whole_shape().cap;
-        BucketSide::local(store, policy, bucket).take(-most - most, Tokens::ZERO).await?;
+        StoredBucketHandle::local(store, policy, bucket).take(-most - most, Tokens::ZERO).await?;
     }
     Ok(())
 }

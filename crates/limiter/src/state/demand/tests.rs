@@ -68,9 +68,9 @@ fn the_largest_unfit_cost_is_known_while_requests_wait() {
     demand.count(Tokens(9), true, Tokens::ZERO, Micros(1));
     demand.count(Tokens(2), false, Tokens::ZERO, Micros(1));
     let waiting = demand.wait(Tokens(2), Tokens::MAX);
-    assert_eq!([(); 2].map(|()| demand.take_largest_unfit()), [Some(Tokens(2)); 2]);
+    assert_eq!([(); 2].map(|()| demand.take_largest_denied_cost()), [Some(Tokens(2)); 2]);
     drop(waiting);
-    assert_eq!([(); 2].map(|()| demand.take_largest_unfit()), [Some(Tokens(2)), None]);
+    assert_eq!([(); 2].map(|()| demand.take_largest_denied_cost()), [Some(Tokens(2)), None]);
 }
 
 #[test]

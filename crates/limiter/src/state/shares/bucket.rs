@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 /// The bucket's tenants are ranked by demand at most this often.
-pub(super) const SUMMARY_FOR: Micros = Micros::millis(250);
+pub(super) const RANKING_INTERVAL: Micros = Micros::millis(250);
 /// A bucket is forgotten after this many half-lives of its use counts without a request. The time is clamped
 /// to the range `UNUSED_AFTER`.
 const UNUSED_HALF_LIVES: i64 = 5;
@@ -253,7 +253,7 @@ impl SharedBucketState {
 
     fn summary(&mut self, is_fair: bool, daemons: usize) -> (Arc<[DemandMixPart]>, Arc<Totals>) {
         let now = clock::now();
-        self.summary.take_if(|(.., at)| now >= *at + SUMMARY_FOR);
+        self.summary.take_if(|(.., at)| now >= *at + RANKING_INTERVAL);
         let (parts, totals, _) = self.summary.get_or_insert_with(|| {
             let totals = self.tenants.totals(now);
             self.tenants.follow(&totals, daemons, now);

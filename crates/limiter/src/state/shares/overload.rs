@@ -64,7 +64,7 @@ impl Overloads {
             let least = if self.0.contains_key(&class) { 0 } else { largest(own, modest_cost).0 / 2 };
             let is_denied = count > 1 && denied > (least as f64).max(asked * DENIED_MIN);
             let greedy_from =
-                if next.is_empty() { is_denied.then(|| equal_part(own, denied)) } else { Some(0.0) };
+                if next.is_empty() { is_denied.then(|| max_min_fair_share(own, denied)) } else { Some(0.0) };
             let (greedy, modest) =
                 own.split_at(own.partition_point(|of| greedy_from.is_some_and(|from| of.asked >= from)));
             (greedy_cost, modest_cost) = (largest(greedy, greedy_cost), largest(modest, modest_cost));
@@ -78,7 +78,7 @@ impl Overloads {
 
 /// The max-min fair share: what each greedy tenant gets if the `denied` tokens are all taken from the tenants
 /// that ask for most. `tenants` is sorted by demand, the largest first.
-fn equal_part(tenants: &[TenantDemand], denied: f64) -> f64 {
+fn max_min_fair_share(tenants: &[TenantDemand], denied: f64) -> f64 {
     let (mut asked, mut part) = (0.0, 0.0);
     for (tenant, count) in tenants.iter().zip(1..) {
         if tenant.asked <= part {

@@ -32,7 +32,7 @@ const GROUPS_MAX: usize = 18;
 const GROUP_STEP: f64 = 3.0;
 /// Demand decays this many times more slowly than use. Its half-life is clamped to the range
 /// `DEMAND_HALF_LIFE`.
-const DEMAND_SLOWER: i64 = 4;
+const DEMAND_HALF_LIFE_FACTOR: i64 = 4;
 const DEMAND_HALF_LIFE: (Micros, Micros) = (Micros::millis(1_400), Micros::seconds(20));
 /// A tenant is forgotten after this many half-lives without a request. The longer half-life counts, that of
 /// use or that of demand.
@@ -125,7 +125,7 @@ fn decay_factor(time: Micros, half_life: Micros) -> f64 {
 
 impl TenantTable {
     pub(super) fn new(half_life: Micros) -> Self {
-        let of_demand = half_life.mul_div(DEMAND_SLOWER, 1).clamp(DEMAND_HALF_LIFE.0, DEMAND_HALF_LIFE.1);
+        let of_demand = half_life.mul_div(DEMAND_HALF_LIFE_FACTOR, 1).clamp(DEMAND_HALF_LIFE.0, DEMAND_HALF_LIFE.1);
         let (all, parts_here, overloads) = Default::default();
         Self { all, half_lives: (half_life, of_demand), usual_spread: 1.0, parts_here, overloads }
     }
