@@ -20,8 +20,8 @@ use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
 use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
-    CheckProgress, Condition, Folder, Installation, InstallationBasis, InstallationCheck,
-    InstallationConflict, InstallationRefusal, LoggedData, MayReplace, Origin, Phase, Record, Traces,
+    CheckProgress, Condition, Folder, Installation, RedisUseBasis, InstallationCheck,
+    InstallationConflict, InstallationRefusal, LoggedData, ReplaceableInstallations, Origin, Phase, Record, Traces,
 };
 use quorate_store::redis::RedisStore;
 use quorate_wiring::host_name;
@@ -93,12 +93,12 @@ pub async fn check_empty_folder(
     Err(NodeError::Installation(why))
 }
 
-fn may_replace(config: &Config) -> MayReplace {
-    let StoreConfig::Redis(redis) = &config.store else { return MayReplace::None };
+fn may_replace(config: &Config) -> ReplaceableInstallations {
+    let StoreConfig::Redis(redis) = &config.store else { return ReplaceableInstallations::None };
     match redis.replace_installation {
-        None => MayReplace::None,
-        Some(ReplaceInstallation::Id(id)) => MayReplace::Only(id),
-        Some(ReplaceInstallation::Any) => MayReplace::Any,
+        None => ReplaceableInstallations::None,
+        Some(ReplaceInstallation::Id(id)) => ReplaceableInstallations::Only(id),
+        Some(ReplaceInstallation::Any) => ReplaceableInstallations::Any,
     }
 }
 
@@ -223,7 +223,7 @@ impl InstallationGuard {
                     self.take_over(parts, *basis, former.as_ref());
                     (is_confirmed, folder_record.confirmed_by) = (true, Some(self.key_space.clone()));
                     folder_record.clear();
-                    folder_record.add_replaced(former.as_ref().filter(|_| *basis != InstallationBasis::Own));
+                    folder_record.add_replaced(former.as_ref().filter(|_| *basis != RedisUseBasis::Own));
                 }
                 CheckProgress::Refused(refusal) => {
                     folder_record.unconfirmed = (!is_confirmed).then_some(self.folder_at_start);
@@ -274,23 +274,23 @@ impl InstallationGuard {
 
     /// Logs which installation this one replaces in Redis. If that one may have lost usage and this Raft log
     /// does not know, records a gap in usage.
-    fn take_over(&self, parts: &NodeParts, basis: InstallationBasis, former: Option<&Record>) {
+    fn take_over(&self, parts: &NodeParts, basis: RedisUseBasis, former: Option<&Record>) {
         let owner =
             former.map_or("one of 0.5.0 or older".into(), |record| refusal::name(&record.installation));
         match basis {
-            InstallationBasis::Own | InstallationBasis::Unrecorded => {}
-            InstallationBasis::Successor => {
+            RedisUseBasis::Own | RedisUseBasis::Unrecorded => {}
+            RedisUseBasis::Successor => {
                 quorate_logging::info!(owner, "this installation continues its predecessor's data in Redis")
             }
-            InstallationBasis::NothingToLose => quorate_logging::warn!(
+            RedisUseBasis::NothingToLose => quorate_logging::warn!(
                 owner,
                 "this Redis belonged to another installation, which had no customers or usage; if this data_dir should have been that one's, stop the daemon and mount it"
             ),
-            InstallationBasis::Allowed => quorate_logging::warn!(
+            RedisUseBasis::Allowed => quorate_logging::warn!(
                 owner,
                 "`store.redis.replace_installation` lets this installation start without the customers and usage of another"
             ),
-            InstallationBasis::Reclaimed => {
+            RedisUseBasis::Reclaimed => {
                 parts.core().metrics().redis_contested.set(clock::wall().ceil_seconds());
                 quorate_logging::warn!(owner, "this installation takes its Redis back from another")
             }
@@ -298,13 +298,13 @@ impl InstallationGuard {
         let former = former.map(|record| record.condition).unwrap_or_default();
         let is_forgotten = self.folder_at_start.origin == Origin::Restored
             && former.last_gap > self.raft.pool().read().last_gap_at();
-        let is_successor = basis == InstallationBasis::Successor;
+        let is_successor = basis == RedisUseBasis::Successor;
         if is_successor && former.phase != Phase::Stopped {
             quorate_logging::warn!(
                 "the last daemon did not stop in order, so charges that waited for Redis in its data_dir may be missing"
             );
         } else if is_successor && is_forgotten
-            || former.has_unlogged_gap && (is_successor || basis == InstallationBasis::Own)
+            || former.has_unlogged_gap && (is_successor || basis == RedisUseBasis::Own)
         {
             quorate_logging::warn!("Redis knows of missing usage, which the rows will now name");
         } else {

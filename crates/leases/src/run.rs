@@ -35,7 +35,7 @@ use quorate_quota::policy::RegionName;
 use quorate_raft::{Log, PoolChanges};
 use quorate_region::pace::{LastOccurrence, RETRY_INTERVAL, ROUND_GAP, STORE_BATCH_MAX};
 use quorate_region::{Region, Takeover};
-use quorate_store::link::UNATTENDED_MAX;
+use quorate_store::link::REPLICA_GATE_LIFETIME_MAX;
 use quorate_store::{RegionStore, Session};
 use quorate_telemetry::metrics::InvariantCheck;
 use quorate_usage::{Accounting, ReplicaUsage};
@@ -526,7 +526,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if self.progress.borrow().epoch != epoch {
             self.borrowed.restart(clock::now());
         }
-        let spend_until = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + UNATTENDED_MAX);
+        let spend_until = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + REPLICA_GATE_LIFETIME_MAX);
         let is_slow = self.proposals.contact().is_slow(clock::now());
         let next = LoopProgress {
             policies,

@@ -142,7 +142,7 @@ async fn double_count_test<'a>(
     }
     let cluster_time = core.time().now();
     Ok(move |BacklogCall { step, .. }: &BacklogCall| {
-        let lifetime = if step.kept == quorate_store::ReceiptKept::Briefly {
+        let lifetime = if step.kept == quorate_store::ReceiptRetention::Briefly {
             ReceiptStep::BRIEF_LIFETIME
         } else {
             step.limits.lifetime

@@ -21,7 +21,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{CHARGES_MAX, Matched, MatchedPrice, Request, RequestError, bucket_id};
 use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptOutcome, ReceiptStep,
+    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptOutcome, ReceiptStep,
 };
 use std::sync::Arc;
 
@@ -57,11 +57,11 @@ impl<'a> Idempotency<'a> {
         let id = named.or_else(|| (call.operation != Operation::Report).then(|| core.ids().draw()));
         let step = id.map(|id| ReceiptStep {
             id: ReceiptId(id),
-            home: ReceiptHome::None,
+            home: ReceiptCustomer::None,
             action: ReceiptAction::Issue,
             digest: digest(core, Some(request.subject), Some(request.cost), call.costs),
             windows_at: Micros::ZERO,
-            kept: ReceiptKept::AsUsual,
+            kept: ReceiptRetention::AsUsual,
             limits: core.receipt_limits(),
         });
         let (unknown_costs, estimates, is_open, needs_store, is_store_down, outcome) = Default::default();
@@ -145,10 +145,10 @@ impl<'a> Idempotency<'a> {
         let starts = charges.iter().filter_map(LineCharge::counted_window).map(|window| window.start);
         step.windows_at = starts.max().unwrap_or_default();
         let is_report = self.call.operation == Operation::Report;
-        step.kept = if is_report { ReceiptKept::ForADay } else { ReceiptKept::AsUsual };
+        step.kept = if is_report { ReceiptRetention::ForADay } else { ReceiptRetention::AsUsual };
         step.home = receipt_shard_owner(charges);
         if is_brief {
-            (step.kept, step.windows_at) = (ReceiptKept::Briefly, NO_WINDOWS);
+            (step.kept, step.windows_at) = (ReceiptRetention::Briefly, NO_WINDOWS);
         } else if self.is_open || charges.iter().any(LineCharge::slides) {
             // Use the request's time. A settlement computes the request's age from it, and so finds its place
             // in a sliding window.
@@ -303,12 +303,12 @@ impl<'a> Idempotency<'a> {
 
 /// The customer on whose Redis Cluster shard the receipt of these charges is stored. Naming the customer
 /// takes one entry of the encoded receipt, so a request with `CHARGES_MAX` charges names none.
-fn receipt_shard_owner(charges: &[LineCharge<'_>]) -> ReceiptHome {
+fn receipt_shard_owner(charges: &[LineCharge<'_>]) -> ReceiptCustomer {
     let stored = charges.iter().filter(|charge| charge.is_limited() || charge.counter.is_some());
     let customer = |charge: &LineCharge<'_>| {
         charge.policy.policy.plans.as_ref().map(|_| CustomerId::in_bucket(charge.name))
     };
-    if charges.len() < CHARGES_MAX { ReceiptHome::of(stored.map(customer)) } else { ReceiptHome::None }
+    if charges.len() < CHARGES_MAX { ReceiptCustomer::of(stored.map(customer)) } else { ReceiptCustomer::None }
 }
 
 /// Checks that a request whose id was `found` is a valid retry. `takes_any_age` skips the age check. It is

@@ -21,7 +21,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::{CHARGES_MAX, RequestError, Subject, UnknownCost, priced};
 use quorate_quota::policy::{Policy, RegionName};
 use quorate_quota::verdict::Verdict;
-use quorate_store::{ReceiptHome, ReceiptId};
+use quorate_store::{ReceiptCustomer, ReceiptId};
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 use std::iter::once;
@@ -56,7 +56,7 @@ pub(super) struct Receipt {
     pub(super) id: ReceiptId,
     /// The customer on whose Redis Cluster shard the store keeps the receipt's id.
     #[serde(skip)]
-    pub(super) home: ReceiptHome,
+    pub(super) home: ReceiptCustomer,
     /// Whether this is the receipt of an [open estimate](quorate_quota::estimates). If so, `windows_at` is
     /// the time of its request.
     #[serde(skip)]
@@ -198,7 +198,7 @@ impl Receipt {
             self.estimates.extend(self.home.customer().map(|customer| Estimate {
                 policy: HOME_POLICY,
                 name: customer.mark(BucketId([0; 16])),
-                is_named: self.home == ReceiptHome::Alone(customer),
+                is_named: self.home == ReceiptCustomer::Alone(customer),
                 ..Estimate::default()
             }));
             self.estimates
@@ -244,7 +244,7 @@ impl Receipt {
             } else if entry.policy == OPEN_POLICY {
                 receipt.is_open = true;
             } else if entry.policy == HOME_POLICY {
-                let home = if entry.is_named { ReceiptHome::Alone } else { ReceiptHome::Shared };
+                let home = if entry.is_named { ReceiptCustomer::Alone } else { ReceiptCustomer::Shared };
                 receipt.home = home(CustomerId::in_bucket(entry.name));
             } else {
                 receipt.estimates.push(entry);
@@ -358,7 +358,7 @@ mod tests {
         Receipt {
             is_open: false,
             id: ReceiptId([n; 16]),
-            home: ReceiptHome::None,
+            home: ReceiptCustomer::None,
             region: "eu".into(),
             windows_at: Micros(1 << 50),
             estimates: vec![estimate; 2],
@@ -394,14 +394,14 @@ mod tests {
     fn a_receipt_keeps_its_home_which_is_the_same_in_any_order_of_limits() {
         let [a, b] = [1, 2].map(CustomerId);
         for (mut customers, home) in [
-            (vec![None, None], ReceiptHome::None),
-            (vec![Some(a), Some(a)], ReceiptHome::Alone(a)),
-            (vec![None, Some(b), Some(b)], ReceiptHome::Shared(b)),
-            (vec![Some(b), Some(a), Some(a)], ReceiptHome::Shared(a)),
+            (vec![None, None], ReceiptCustomer::None),
+            (vec![Some(a), Some(a)], ReceiptCustomer::Alone(a)),
+            (vec![None, Some(b), Some(b)], ReceiptCustomer::Shared(b)),
+            (vec![Some(b), Some(a), Some(a)], ReceiptCustomer::Shared(a)),
         ] {
-            assert_eq!(ReceiptHome::of(customers.clone()), home);
+            assert_eq!(ReceiptCustomer::of(customers.clone()), home);
             customers.reverse();
-            assert_eq!(ReceiptHome::of(customers), home);
+            assert_eq!(ReceiptCustomer::of(customers), home);
             let with_home = Receipt { home, ..receipt(1) };
             assert_eq!(Receipt::decode(&with_home.clone().encode()), Some(with_home));
         }

@@ -24,7 +24,7 @@ use super::state::Core;
 use super::steps::sources;
 use quorate_quota::amount::Tokens;
 use quorate_quota::customers::CustomerId;
-use quorate_store::{ReceiptHome, ReceiptStep, Store};
+use quorate_store::{ReceiptCustomer, ReceiptStep, Store};
 
 /// Whether a credit had no room for its part of a refund.
 pub fn has_dropped_refund(order: &Order<'_>) -> bool {
@@ -147,7 +147,7 @@ pub fn order_to_move<'a>(check: &Order<'a>, excesses: &[(Payers, Tokens)]) -> Or
 /// The store operation that issues a new receipt id, for a charge that the daemon itself makes for the
 /// customer of this `credit`.
 pub fn new_report_step(core: &Core, credit: &Line<'_>) -> ReceiptStep {
-    let home = ReceiptHome::Alone(CustomerId::in_bucket(credit.name));
+    let home = ReceiptCustomer::Alone(CustomerId::in_bucket(credit.name));
     ReceiptStep { home, ..core.new_receipt() }
 }
 

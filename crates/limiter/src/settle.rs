@@ -26,7 +26,7 @@ use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::usage::{PaidFor, Payer};
 use quorate_quota::verdict::Verdict;
 use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptKept, ReceiptOutcome, ReceiptStep, Store, StoreError,
+    FoundReceipt, ReceiptAction, ReceiptRetention, ReceiptOutcome, ReceiptStep, Store, StoreError,
 };
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ pub async fn settle<S: Store>(
         action: ReceiptAction::Settle,
         digest: digest(core, None, actual.cost, Some(actual.costs)),
         windows_at: receipt.windows_at,
-        kept: ReceiptKept::AsUsual,
+        kept: ReceiptRetention::AsUsual,
         limits: core.receipt_limits(),
     };
     let estimate = receipt.is_open.then_some(EstimateStep::Close(None));

@@ -97,7 +97,7 @@ use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
 use quorate_store::memory::MemoryStore;
 use quorate_store::{
-    ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep, Store, StoreError,
+    ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep, Store, StoreError,
     TakenCharge,
 };
 use quorate_telemetry::Metrics;
@@ -466,11 +466,11 @@ impl Core {
         let id = ReceiptId(self.ids.draw());
         ReceiptStep {
             id,
-            home: ReceiptHome::None,
+            home: ReceiptCustomer::None,
             action: ReceiptAction::Issue,
             digest: id.0,
             windows_at: Micros::ZERO,
-            kept: ReceiptKept::AsUsual,
+            kept: ReceiptRetention::AsUsual,
             limits: self.receipt_limits,
         }
     }

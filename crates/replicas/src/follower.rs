@@ -25,7 +25,7 @@ use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
 use quorate_store::accounts::RemoteAccounts;
-use quorate_store::link::{Mailbox, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX};
+use quorate_store::link::{Mailbox, ReplicaGate, ReplicaLink, SharedClock, REPLICA_GATE_LIFETIME_MAX};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -190,7 +190,7 @@ impl<S: ReplicaLink> Follower<S> {
             return Some(refusal.into());
         }
         if self.store.shared_clock().is_none_or(|shared| shared.now() > gate.until) {
-            let limit = UNATTENDED_MAX.to_duration();
+            let limit = REPLICA_GATE_LIFETIME_MAX.to_duration();
             return Some(format!(
                 "it has been away for over {limit:?}, and this Redis may have been replaced; start it"
             ));
@@ -210,7 +210,7 @@ impl<S: ReplicaLink> Follower<S> {
             if let Err(error) = read {
                 quorate_logging::debug!(%error, "the member's publication cannot be read");
             }
-            let silence = self.member_silence().unwrap_or(UNATTENDED_MAX);
+            let silence = self.member_silence().unwrap_or(REPLICA_GATE_LIFETIME_MAX);
             let is_away = silence > AWAY_AFTER;
             // The member may have run for another period after its last publication.
             self.pool.set_member_is_away(is_away, silence - PUBLISH_PERIOD);

@@ -113,7 +113,7 @@ pub(super) async fn run<S: ReplicaLink>(
                 let now = clock::now();
                 inbox.waiting.retain(|_, (_, until)| now < *until);
             }
-            Some(supplemented) = OptionFuture::from(accounts.map(Accounts::next_supplemented)) => {
+            Some(supplemented) = OptionFuture::from(accounts.map(Accounts::next_supplemented_buckets)) => {
                 for request in &supplemented {
                     inbox.open(request);
                 }
@@ -371,8 +371,8 @@ impl<'a, S: ReplicaLink> Inbox<'a, S> {
     fn open(&mut self, request: &OpenRequest) -> Option<()> {
         let time =
             (self.core.time().now()?, self.core.time().for_store(request.past.counted(request.window))?);
-        let opened = self.accounts?.open_for_replicas(request, time, &self.store.dataset()?);
-        self.write(self.store.write_opened(request.bucket, encode(&opened), opened.lifetime).boxed());
+        let opened = self.accounts?.open_tokens_for_replicas(request, time, &self.store.dataset()?);
+        self.write(self.store.write_opened_account(request.bucket, encode(&opened), opened.lifetime).boxed());
         Some(())
     }
 

@@ -20,7 +20,7 @@ use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::lease_times::PUBLISH_EVERY;
 use quorate_quota::pauses::{Pause, Pauses};
-use quorate_store::WindowPast;
+use quorate_store::WindowLossEvents;
 use quorate_store::accounts::OpenRequest;
 use quorate_store::resend::Answers;
 use quorate_telemetry::metrics::{Outcomes, UnmatchedKind};
@@ -164,7 +164,7 @@ pub(super) struct ReplicaReport {
     /// The [name](quorate_limiter::demand::BucketDemand::name) of each bucket in `demand`.
     pub names: Vec<Option<BucketId>>,
     /// The `scale` and `past` of each request in `open`, which are serialized apart from it.
-    pub windows: Vec<(Scale, WindowPast)>,
+    pub windows: Vec<(Scale, WindowLossEvents)>,
     pub resizes: Vec<Resize>,
     pub denials: DenialHandover,
     /// Each policy's decisions since the last status, by policy id.

@@ -30,7 +30,7 @@ use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_store::accounts::Accounts;
 use quorate_store::link::{
-    Mailbox, OtherDaemons, Publication, ReplicaGate, ReplicaLink, SharedClock, UNATTENDED_MAX,
+    Mailbox, OtherDaemons, Publication, ReplicaGate, ReplicaLink, SharedClock, REPLICA_GATE_LIFETIME_MAX,
 };
 use quorate_store::{Session, SessionState, StoreError};
 use quorate_usage::ReplicaUsage;
@@ -296,7 +296,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         let active = self.core.active();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         let spend_until = self.config.progress.borrow().replicas_may_spend_until;
-        let lasts = spend_until.map_or(UNATTENDED_MAX, |until| (until - now).min(UNATTENDED_MAX));
+        let lasts = spend_until.map_or(REPLICA_GATE_LIFETIME_MAX, |until| (until - now).min(REPLICA_GATE_LIFETIME_MAX));
         if !self.may_publish(&active, published) || !lasts.is_positive() {
             return Err(StoreError::Unavailable);
         }

@@ -28,7 +28,7 @@ impl<S: ReplicaLink> Store for ReplicaStore<S> {
         let taken = if take.accounts.windows.is_empty() {
             store.take_direct(take).await
         } else {
-            let read = |bucket| async move { Ok(decode(&store.read_opened(bucket).await?)) };
+            let read = |bucket| async move { Ok(decode(&store.read_opened_account(bucket).await?)) };
             Box::pin(self.accounts.take(store, take, self.pool.member_is_away(), read)).await
         };
         taken.inspect_err(|_| {

@@ -72,7 +72,7 @@ impl TakeoverMonitor {
             );
         };
         let ask = |why| StandbyAction::AskOperator { node, why };
-        match owner.filter(|owner| owner.dataset_id == dataset_id).map(|owner| owner.unattended_for) {
+        match owner.filter(|owner| owner.dataset_id == dataset_id).map(|owner| owner.replica_gate_open_for) {
             None => ask("this Redis lacks the member's last data, or its clock disagrees"),
             Some(None) => StandbyAction::Unable("the region has no replicas to serve callers"),
             Some(Some(time)) if time > FAILOVER_GRACE => StandbyAction::TakeOver { node, on_offer: false },

@@ -22,7 +22,7 @@ use quorate_clock as clock;
 use quorate_pool::ReplicaUsageOutcome;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
-use quorate_store::link::{ABSENT_MAX, ReplicaLink, SIGNED_OFF};
+use quorate_store::link::{ABSENT_REPLICAS_MAX, ReplicaLink, REPLICA_STOPPED_CLEANLY};
 use quorate_usage::ReplicaUsage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -146,7 +146,7 @@ impl UnbilledReplicas {
             {
                 judged.remove(&entry);
                 if self.forget(entry) {
-                    let _ = store.note_unbilled(entry, None).await;
+                    let _ = store.update_unbilled_list(entry, None).await;
                 }
             }
             self.usage.set_in_doubt(!reading.late.is_empty());
@@ -182,7 +182,7 @@ impl UnbilledReplicas {
         let listed = store.absent_since(time - LATE_AFTER).await?;
         let signed_off = self.note_signed_off(&listed);
         let since = |time| {
-            listed.iter().filter(move |(_, at)| *at != SIGNED_OFF && *at <= time).map(|(entry, _)| *entry)
+            listed.iter().filter(move |(_, at)| *at != REPLICA_STOPPED_CLEANLY && *at <= time).map(|(entry, _)| *entry)
         };
         let (mut late, mut absent) =
             (BTreeSet::from_iter(since(time)), BTreeSet::from_iter(since(time - ABSENT_AFTER)));
@@ -198,7 +198,7 @@ impl UnbilledReplicas {
     /// Their last statuses may have got lost.
     fn note_signed_off(&self, listed: &[(u64, Micros)]) -> BTreeSet<u64> {
         let entries =
-            BTreeSet::from_iter(listed.iter().filter(|(_, at)| *at == SIGNED_OFF).map(|(entry, _)| *entry));
+            BTreeSet::from_iter(listed.iter().filter(|(_, at)| *at == REPLICA_STOPPED_CLEANLY).map(|(entry, _)| *entry));
         for heard in self.heard().values_mut().filter(|heard| entries.contains(&heard.entry)) {
             heard.end = Some(false);
         }
@@ -249,7 +249,7 @@ impl UnbilledReplicas {
         let all = self.heard();
         ended.extend(all.values().map(|heard| heard.entry));
         all.values().all(|heard| heard.end == Some(false))
-            && listed.len() < ABSENT_MAX
+            && listed.len() < ABSENT_REPLICAS_MAX
             && listed.iter().all(|(entry, _)| ended.contains(entry))
     }
 

@@ -7,7 +7,7 @@ use super::messages::{PUBLISH_PERIOD, UsageStatus};
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
-use quorate_store::link::{ReplicaLink, SIGNED_OFF};
+use quorate_store::link::{ReplicaLink, REPLICA_STOPPED_CLEANLY};
 use quorate_store::resend::Answers;
 use quorate_usage::ANSWERED_WITHIN;
 use std::convert::Infallible;
@@ -76,9 +76,9 @@ impl UsageWatermark {
             let needs_watermark = has_backlog || core.active().keeps_usage;
             if let Some(shared) = store.shared_clock().filter(|_| needs_watermark) {
                 self.may_be_listed.store(true, Ordering::Relaxed);
-                let _ = store.note_unbilled(self.entry(core), Some(shared.now() - (now - empty_at))).await;
+                let _ = store.update_unbilled_list(self.entry(core), Some(shared.now() - (now - empty_at))).await;
             } else if self.may_be_listed.load(Ordering::Relaxed) && !needs_watermark {
-                let removed = store.note_unbilled(self.entry(core), None).await;
+                let removed = store.update_unbilled_list(self.entry(core), None).await;
                 self.may_be_listed.store(removed.is_err(), Ordering::Relaxed);
             }
             // Poll faster until the first policies come, so that the first watermark follows them closely.
@@ -96,7 +96,7 @@ impl UsageWatermark {
         self.liveness_socket.iter().for_each(|liveness_socket| liveness_socket.finish());
         let until = clock::now() + Micros::from_duration(within);
         while self.may_be_listed.load(Ordering::Relaxed)
-            && store.note_unbilled(self.entry(core), Some(SIGNED_OFF)).await.is_err()
+            && store.update_unbilled_list(self.entry(core), Some(REPLICA_STOPPED_CLEANLY)).await.is_err()
             && clock::now() < until
         {
             sleep(PUBLISH_PERIOD.percent(10).to_duration()).await;
@@ -122,6 +122,6 @@ impl UsageWatermark {
         }
         let (lost, _) =
             datasets.lost.filter(|(_, at)| (ANSWERED_WITHIN..REPEATED_FOR).contains(&(now - *at)))?;
-        Some(store.last_answers(lost, ANSWERS_SPAN)?.latest(ANSWERS_MAX))
+        Some(store.last_usage_totals(lost, ANSWERS_SPAN)?.latest(ANSWERS_MAX))
     }
 }

@@ -252,8 +252,8 @@ impl Store for AnyStore {
         }
     }
 
-    fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
-        if let Self::Redis(store) = self { store.last_answers(dataset_id, span) } else { None }
+    fn last_usage_totals(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+        if let Self::Redis(store) = self { store.last_usage_totals(dataset_id, span) } else { None }
     }
 
     async fn contains(&self, buckets: Vec<BucketId>) -> Result<(u64, Vec<bool>), StoreError> {

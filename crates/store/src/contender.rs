@@ -54,5 +54,5 @@ pub struct SessionOwner {
     pub silent_for: Micros,
     /// How much longer the region's other daemons (replicas) may spend without the session's daemon. `None`
     /// if the region has none.
-    pub unattended_for: Option<Micros>,
+    pub replica_gate_open_for: Option<Micros>,
 }

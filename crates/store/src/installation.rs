@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long the last daemon must be silent to count as stopped, if it most likely ran on this same data
 /// folder: one missed heartbeat.
-const OWN_SILENT_AFTER: Micros = Micros::millis(1_500);
+const SAME_FOLDER_STOPPED_AFTER: Micros = Micros::millis(1_500);
 
 /// Identifies a data folder, and the host and path where it is in use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +107,7 @@ pub enum Origin {
 
 /// The stopped installations whose Redis the operator allows this member to take over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MayReplace {
+pub enum ReplaceableInstallations {
     #[default]
     None,
     Only(u64),
@@ -136,7 +136,7 @@ pub struct Folder {
     pub log: LoggedData,
     /// The records of other installations that this one has overwritten.
     pub replaced: Vec<Replaced>,
-    pub may_replace: MayReplace,
+    pub may_replace: ReplaceableInstallations,
     /// The traces of an earlier daemon that a previous check has watched and found unchanged. If Redis still
     /// has the same traces, that daemon has stopped, and no further wait is needed.
     pub silent: Option<Traces>,
@@ -186,7 +186,7 @@ pub struct InstallationRefusal {
 
 /// Why a member may use its Redis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InstallationBasis {
+pub enum RedisUseBasis {
     /// The record in Redis is this installation's own.
     Own,
     /// The last session has left no record, and Redis has this installation's data or none.
@@ -211,7 +211,7 @@ pub enum CheckProgress {
     /// The member waits to see whether another daemon is running.
     Watching,
     /// The member may use Redis, on this basis. Also holds the record that Redis had before.
-    Confirmed(InstallationBasis, Option<Record>),
+    Confirmed(RedisUseBasis, Option<Record>),
     /// The member must not use Redis. This state is final.
     Refused(InstallationRefusal),
 }
@@ -241,7 +241,7 @@ impl Traces {
     }
 }
 
-impl MayReplace {
+impl ReplaceableInstallations {
     #[must_use]
     pub fn allows(self, owner: &Installation) -> bool {
         self == Self::Any || self == Self::Only(owner.id)
@@ -265,13 +265,13 @@ impl Folder {
     }
 
     /// Whether the dataset in Redis is the one that this folder's log names.
-    fn knows_data(&self, traces: &Traces) -> bool {
+    fn log_names_dataset(&self, traces: &Traces) -> bool {
         traces.session.is_some_and(|last| Some(last.dataset_id) == self.log.dataset_id)
     }
 
     /// Whether the record in Redis is obsolete, because a member on this folder had a later session and wrote
     /// no record. Releases up to 0.5.0 write none, and leave an earlier daemon's record in place.
-    fn has_outlived_record(&self, traces: &Traces) -> bool {
+    fn is_record_obsolete(&self, traces: &Traces) -> bool {
         let is_own = |last: LastSession| last.nonce == self.session && !Contender::of(last.nonce).standby;
         self.last_written_at.is_none()
             && traces.current_record().is_none()
@@ -304,8 +304,8 @@ impl Folder {
         let is_same_folder = own.is_some_and(|own| me.place.is_some() && own.installation.place == me.place);
         if is_same_folder || is_own_standby {
             Micros::ZERO
-        } else if own.is_some() || self.knows_data(traces) {
-            (OWN_SILENT_AFTER - (time - last.written_at).or_zero()).or_zero()
+        } else if own.is_some() || self.log_names_dataset(traces) {
+            (SAME_FOLDER_STOPPED_AFTER - (time - last.written_at).or_zero()).or_zero()
         } else {
             TAKEOVER_AFTER
         }
@@ -316,14 +316,14 @@ impl Folder {
     pub(super) fn basis_for_use(
         &self,
         traces: &Traces,
-    ) -> Option<Result<InstallationBasis, InstallationRefusal>> {
-        let is_outlived = self.has_outlived_record(traces);
+    ) -> Option<Result<RedisUseBasis, InstallationRefusal>> {
+        let is_outlived = self.is_record_obsolete(traces);
         if let Some(own) = self.own_record(traces) {
             let is_old = self.last_written_at.is_none() && own.condition.commit > self.commit && !is_outlived;
             return Some(if is_old {
                 Err(traces.refusal(InstallationConflict::OldCopy))
             } else {
-                Ok(InstallationBasis::Own)
+                Ok(RedisUseBasis::Own)
             });
         }
         let is_replaced = |other: &Record| {
@@ -333,15 +333,15 @@ impl Folder {
         };
         // A folder that has used Redis before may have started a dataset that its Raft log does not name yet.
         let is_own_data =
-            traces.session.is_none() || self.origin == Origin::Established || self.knows_data(traces);
+            traces.session.is_none() || self.origin == Origin::Established || self.log_names_dataset(traces);
         let is_added_again = self.origin == Origin::Joined && self.installation.node > traces.owner().node;
         match &traces.record {
-            _ if is_outlived => Some(Ok(InstallationBasis::Unrecorded)),
-            None if is_own_data => Some(Ok(InstallationBasis::Unrecorded)),
+            _ if is_outlived => Some(Ok(RedisUseBasis::Unrecorded)),
+            None if is_own_data => Some(Ok(RedisUseBasis::Unrecorded)),
             Some(other) if self.was_overtaken_by(other) || is_replaced(other) => {
-                Some(Ok(InstallationBasis::Reclaimed))
+                Some(Ok(RedisUseBasis::Reclaimed))
             }
-            _ if self.origin == Origin::Restored || is_added_again => Some(Ok(InstallationBasis::Successor)),
+            _ if self.origin == Origin::Restored || is_added_again => Some(Ok(RedisUseBasis::Successor)),
             _ => None,
         }
     }
@@ -352,13 +352,13 @@ impl Folder {
         &self,
         traces: &Traces,
         has_counts: bool,
-    ) -> Result<InstallationBasis, InstallationRefusal> {
+    ) -> Result<RedisUseBasis, InstallationRefusal> {
         let is_recorded =
             traces.record.as_ref().is_some_and(|record| record.condition.has_customers_or_usage);
         if !is_recorded && !has_counts {
-            Ok(InstallationBasis::NothingToLose)
+            Ok(RedisUseBasis::NothingToLose)
         } else if self.may_replace.allows(&traces.owner()) {
-            Ok(InstallationBasis::Allowed)
+            Ok(RedisUseBasis::Allowed)
         } else {
             Err(traces.refusal(InstallationConflict::HadCustomersOrUsage))
         }
@@ -367,9 +367,9 @@ impl Folder {
     /// Whether the dataset in Redis is older than the one that the Raft log names, as after the member has
     /// run on another Redis. The log has already accounted for the older dataset's spending, and would count
     /// it twice. A dataset that the log has yet to name is newer.
-    fn has_left_data(&self, traces: &Traces) -> bool {
+    fn has_outdated_dataset(&self, traces: &Traces) -> bool {
         let Some(last) = traces.session else { return false };
-        if self.log.dataset_id.is_none() || self.knows_data(traces) {
+        if self.log.dataset_id.is_none() || self.log_names_dataset(traces) {
             return false;
         }
         // A record with session 0 was written before its daemon had decided whether to keep the data.
@@ -391,13 +391,13 @@ impl Folder {
 
     /// Whether the data in Redis must count as lost, so that another installation's usage counts do not get
     /// into this Raft log. A container that starts with an empty folder each time still keeps its buckets.
-    pub(super) fn discards_data(&self, basis: InstallationBasis, traces: &Traces) -> bool {
+    pub(super) fn discards_data(&self, basis: RedisUseBasis, traces: &Traces) -> bool {
         match basis {
-            InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor => {
-                self.has_left_data(traces)
+            RedisUseBasis::Own | RedisUseBasis::Unrecorded | RedisUseBasis::Successor => {
+                self.has_outdated_dataset(traces)
             }
-            InstallationBasis::NothingToLose => self.origin == Origin::Established,
-            InstallationBasis::Allowed | InstallationBasis::Reclaimed => true,
+            RedisUseBasis::NothingToLose => self.origin == Origin::Established,
+            RedisUseBasis::Allowed | RedisUseBasis::Reclaimed => true,
         }
     }
 }

@@ -33,7 +33,7 @@ pub trait Store: Clone + Send + Sync + 'static {
     /// daemon's last call on it. They help to recover usage after a loss of data.
     ///
     /// `None` on a Redis Cluster, or if the daemon does not remember its calls on that dataset.
-    fn last_answers(&self, _dataset_id: u64, _span: Micros) -> Option<Answers> {
+    fn last_usage_totals(&self, _dataset_id: u64, _span: Micros) -> Option<Answers> {
         None
     }
 

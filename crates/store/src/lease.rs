@@ -52,7 +52,7 @@ impl Prepare {
 
     /// Whether the bucket is a concurrency limit.
     #[must_use]
-    pub fn is_of_permits(&self) -> bool {
+    pub fn is_concurrency_limit(&self) -> bool {
         self.allowance().is_some()
     }
 

@@ -16,14 +16,14 @@ use quorate_quota::bucket::BucketId;
 
 /// How long replicas may keep spending after the member's last publication, if the store can fail over.
 /// Measured on the store's clock.
-pub const UNATTENDED_MAX: Micros = Micros::seconds(30);
+pub const REPLICA_GATE_LIFETIME_MAX: Micros = Micros::seconds(30);
 /// How long new data waits before it starts to refill, if replicas may still be spending on a replaced
-/// server. It covers [`UNATTENDED_MAX`], the drift of two clocks, and a publication in flight.
+/// server. It covers [`REPLICA_GATE_LIFETIME_MAX`], the drift of two clocks, and a publication in flight.
 pub const FAILOVER_GRACE: Micros = Micros::seconds(32);
 /// The most replicas in one answer of [`ReplicaLink::absent_since`].
-pub const ABSENT_MAX: usize = 64;
+pub const ABSENT_REPLICAS_MAX: usize = 64;
 /// The special time on the unbilled list for a replica that has stopped with all its usage charged.
-pub const SIGNED_OFF: Micros = Micros::ZERO;
+pub const REPLICA_STOPPED_CLEANLY: Micros = Micros::ZERO;
 
 /// A store through which a region's daemons communicate. Everything written here is lost when the store loses
 /// its data.
@@ -69,28 +69,28 @@ pub trait ReplicaLink: Store + AccountedStore {
 
     /// Tells replicas how many tokens of a `split` quota's bucket the member has released for spending.
     /// `opened` is the bucket's encoded account.
-    fn write_opened(
+    fn write_opened_account(
         &self,
         bucket: BucketId,
         opened: Bytes,
         ttl: Micros,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Reads the bucket's encoded account, as [`Self::write_opened`] stored it. Empty if there is none.
-    fn read_opened(&self, bucket: BucketId) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
+    /// Reads the bucket's encoded account, as [`Self::write_opened_account`] stored it. Empty if there is none.
+    fn read_opened_account(&self, bucket: BucketId) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
     /// Delivers a message at most once. The store drops messages that nobody collects.
     fn send(&self, to: Mailbox, message: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
 
     /// Notes on the unbilled list that a replica had no uncharged usage `at` this time. `None` removes the
-    /// replica from the list. A removal and [`SIGNED_OFF`] survive a failover.
-    fn note_unbilled(
+    /// replica from the list. A removal and [`REPLICA_STOPPED_CLEANLY`] survive a failover.
+    fn update_unbilled_list(
         &self,
         replica: u64,
         at: Option<Micros>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Lists up to [`ABSENT_MAX`] replicas whose time on the unbilled list is no later than `time`, each with
+    /// Lists up to [`ABSENT_REPLICAS_MAX`] replicas whose time on the unbilled list is no later than `time`, each with
     /// its time.
     fn absent_since(
         &self,
@@ -181,7 +181,7 @@ pub struct Publication {
     /// The news for replicas that changes more often than the edition. The store does not decode it.
     pub bulletin: Bytes,
     /// How long replicas may spend after this publication, if the store can fail over. At most
-    /// [`UNATTENDED_MAX`].
+    /// [`REPLICA_GATE_LIFETIME_MAX`].
     pub lasts: Micros,
 }
 

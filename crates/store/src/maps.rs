@@ -11,16 +11,16 @@ use std::sync::LazyLock;
 
 /// ahash with random keys drawn once per process, which makes creating a map cheap.
 #[derive(Clone, Debug)]
-pub struct ProcessKeyed(ahash::RandomState);
+pub struct ProcessKeyedHasher(ahash::RandomState);
 
-impl Default for ProcessKeyed {
+impl Default for ProcessKeyedHasher {
     fn default() -> Self {
         static KEYS: LazyLock<ahash::RandomState> = LazyLock::new(ahash::RandomState::new);
         Self(KEYS.clone())
     }
 }
 
-impl BuildHasher for ProcessKeyed {
+impl BuildHasher for ProcessKeyedHasher {
     type Hasher = ahash::AHasher;
 
     #[inline]
@@ -29,5 +29,5 @@ impl BuildHasher for ProcessKeyed {
     }
 }
 
-pub type BucketMap<V> = HashMap<BucketId, V, ProcessKeyed>;
-pub type PolicyMap<V> = HashMap<u32, V, ProcessKeyed>;
+pub type BucketMap<V> = HashMap<BucketId, V, ProcessKeyedHasher>;
+pub type PolicyMap<V> = HashMap<u32, V, ProcessKeyedHasher>;

@@ -16,7 +16,7 @@ use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroU32;
 
 /// The bytes that one receipt takes if it has its own Redis key, or is in the embedded store.
-const OWN_KEY_BYTES: u64 = 200;
+const UNPACKED_RECEIPT_BYTES: u64 = 200;
 /// How many receipts packed into pages take as much memory as one receipt with its own key.
 const OWN_KEY_ROOM: u64 = 7;
 /// The mean number of receipts in a page when the store is full. Larger pages take longer to write, and
@@ -43,7 +43,7 @@ pub struct ReceiptLimits {
 impl ReceiptLimits {
     #[must_use]
     pub fn new(lifetime: Micros, memory_mib: u32) -> Self {
-        let max = (u64::from(memory_mib) << 20) / OWN_KEY_BYTES * OWN_KEY_ROOM;
+        let max = (u64::from(memory_mib) << 20) / UNPACKED_RECEIPT_BYTES * OWN_KEY_ROOM;
         let pages = NonZeroU32::new(u32::try_from(max / RECEIPTS_PER_PAGE).unwrap_or(u32::MAX));
         Self { lifetime, max, pages: pages.unwrap_or(NonZeroU32::MIN) }
     }
@@ -52,7 +52,7 @@ impl ReceiptLimits {
 /// The customer that a receipt belongs to, which may select the receipt's shard in a Redis Cluster. All steps
 /// on one receipt must therefore name the same customer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum ReceiptHome {
+pub enum ReceiptCustomer {
     /// No limit of the request has a customer.
     #[default]
     None,
@@ -62,7 +62,7 @@ pub enum ReceiptHome {
     Shared(CustomerId),
 }
 
-impl ReceiptHome {
+impl ReceiptCustomer {
     /// The customer, if any, for the receipt of a request whose limits belong to these `customers`. Their
     /// order does not matter.
     #[must_use]
@@ -86,7 +86,7 @@ impl ReceiptHome {
 
 /// How long the store keeps a new receipt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum ReceiptKept {
+pub enum ReceiptRetention {
     /// For [`ReceiptLimits::lifetime`].
     #[default]
     AsUsual,
@@ -105,24 +105,24 @@ pub enum ReceiptKept {
 pub struct ReceiptStep {
     pub id: ReceiptId,
     /// The receipt's customer, which may select its shard in a Redis Cluster.
-    pub home: ReceiptHome,
+    pub home: ReceiptCustomer,
     pub action: ReceiptAction,
     /// A hash of the request's content, which tells a retry from another request with the same id.
     pub digest: [u8; 16],
     /// A cluster time within the quota windows that the request charges. The store only keeps it, and returns
     /// it with the receipt.
     pub windows_at: Micros,
-    pub kept: ReceiptKept,
+    pub kept: ReceiptRetention,
     pub limits: ReceiptLimits,
 }
 
 impl ReceiptStep {
-    /// How long a receipt with [`ReceiptKept::Briefly`] lasts.
+    /// How long a receipt with [`ReceiptRetention::Briefly`] lasts.
     pub const BRIEF_LIFETIME: Micros = Micros::seconds(60);
 
     fn issued_at(&self, now: Micros) -> Micros {
         let skipped = (self.limits.lifetime - Self::BRIEF_LIFETIME).or_zero();
-        whole_millis(if self.kept == ReceiptKept::Briefly { now - skipped } else { now })
+        whole_millis(if self.kept == ReceiptRetention::Briefly { now - skipped } else { now })
     }
 }
 
@@ -199,7 +199,7 @@ struct Receipt {
 #[derive(Clone, Debug, Default)]
 pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
-    /// The receipts by time of issue, oldest first. The second queue has those with [`ReceiptKept::Briefly`].
+    /// The receipts by time of issue, oldest first. The second queue has those with [`ReceiptRetention::Briefly`].
     issued: [VecDeque<(Micros, ReceiptId)>; 2],
     /// How many receipts in `by_id` are not retired.
     counted: u64,
@@ -242,7 +242,7 @@ impl Receipts {
             }
             return match step.action {
                 ReceiptAction::Issue => None,
-                _ if step.kept == ReceiptKept::MayHaveExpired => None,
+                _ if step.kept == ReceiptRetention::MayHaveExpired => None,
                 ReceiptAction::Read if is_full => Some(ReceiptOutcome::NoRoom),
                 _ => Some(ReceiptOutcome::Absent),
             };
@@ -272,7 +272,7 @@ impl Receipts {
                 let (stage, issued_at, backdated_by) =
                     (ReceiptStage::Issued, step.issued_at(now), Micros::ZERO);
                 self.by_id.insert(id, Receipt { stage, digest, issued_at, backdated_by, windows_at });
-                self.issued[usize::from(step.kept == ReceiptKept::Briefly)].push_back((issued_at, id));
+                self.issued[usize::from(step.kept == ReceiptRetention::Briefly)].push_back((issued_at, id));
                 self.counted += 1;
             }
             ReceiptAction::Settle => {

@@ -7,7 +7,7 @@
 //! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
 //! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers the missing
 //! calls of all daemons, and sends them again at their former store times. Each must then have the effect
-//! that its first answer reported: see [`takes_again`] and [`PrepareAgain`]. A daemon that stops hands its
+//! that its first answer reported: see [`takes_for_resending`] and [`PrepareAgain`]. A daemon that stops hands its
 //! [`CallJournal`] to a member. `docs/design/protocol.md` has the whole protocol.
 
 mod again;
@@ -16,12 +16,12 @@ mod call_log;
 mod journal;
 mod recovery;
 
-pub use again::{PrepareAgain, retry_valid_for, takes_again};
-pub use answers::{Answers, LastAnswer};
+pub use again::{PrepareAgain, retry_valid_for, takes_for_resending};
+pub use answers::{Answers, LastUsageTotal};
 pub use call_log::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use journal::{CallJournal, MembershipChange, WaitingReplicas};
 pub use recovery::{
-    AfterDeposit, Deposit, Enrolment, LossReason, MembershipStatus, Recovery, RecoveryOpened, RecoveryStep,
+    RemainingCalls, Deposit, MembershipAnswer, LossReason, MembershipStatus, Recovery, RecoveryOpenAnswer, RecoveryStep,
     Rejoin, RejoinStep, STANDBY,
 };
 

@@ -38,12 +38,12 @@ pub struct Take {
     /// applied in turn, so that it refills correctly. Nearly always empty.
     pub histories: ThinVec<(BucketId, ReserveHistory)>,
     /// Whether the charges are refunded if the store's answer comes after the caller got an error.
-    pub if_late: IfLate,
+    pub if_late: LateAnswerRule,
 }
 
 /// What becomes of a request's charges if Redis turns out to have taken them after the caller got an error.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum IfLate {
+pub enum LateAnswerRule {
     /// The charges stay.
     #[default]
     Stands,
@@ -164,7 +164,7 @@ impl Take {
             receipt: None,
             usage: self.usage.iter().map(UsageCharge::as_reading).collect(),
             histories: self.histories.clone(),
-            if_late: IfLate::Stands,
+            if_late: LateAnswerRule::Stands,
         }
     }
 }
@@ -283,7 +283,7 @@ pub struct ChargeWindow {
     /// The region has not heard whether the window is `split` or pooled.
     pub may_be_pooled: bool,
     pub scale: Scale,
-    pub past: WindowPast,
+    pub past: WindowLossEvents,
 }
 
 impl ChargeWindow {
@@ -297,14 +297,14 @@ impl ChargeWindow {
 
 /// The events in a `split` quota's window that change how many tokens count as spent after a loss of data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct WindowPast {
+pub struct WindowLossEvents {
     /// The region's share before it was reduced in this window. Zero if it was not.
     pub largest_share: Tokens,
     /// The cluster time at which an operator gave back the tokens that counted as spent after a loss of data.
     pub given_back_at: Option<Micros>,
 }
 
-impl WindowPast {
+impl WindowLossEvents {
     /// The part of the `window` whose spending the store's data must have recorded: from when tokens were
     /// given back, or else from its start.
     #[must_use]

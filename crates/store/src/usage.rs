@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// same.
 const LOCAL_LABEL: &[u8] = &[0];
 /// The most usage counts that one step of a scan of the embedded store returns.
-const FOUND_MAX: usize = 1_024;
+const COUNTS_PER_SCAN_MAX: usize = 1_024;
 
 /// What a request adds to one usage count.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub enum UsageRefund {
 }
 
 /// A request's usage, with each refund reduced by the part that did not fit into its bucket.
-pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
+pub(super) fn usage_as_applied(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
     let mut dropped = BTreeMap::new();
     take.usage.iter().cloned().map(move |mut usage| {
         let counts = taken.allowed || usage.is_unconditional;
@@ -66,12 +66,12 @@ pub(super) fn as_taken(take: &Take, taken: &Taken) -> impl Iterator<Item = Usage
     })
 }
 
-/// Like [`as_taken`], for a store that counts usage in a separate call after the charges.
+/// Like [`usage_as_applied`], for a store that counts usage in a separate call after the charges.
 ///
 /// If a retry finds the bucket exactly full, the first attempt's refund may have overflowed by an unknown
 /// amount. That refund then only stops at a total of zero.
-pub(super) fn for_later_step(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
-    as_taken(take, taken).map(|usage| {
+pub(super) fn usage_for_separate_call(take: &Take, taken: &Taken) -> impl Iterator<Item = UsageCharge> {
+    usage_as_applied(take, taken).map(|usage| {
         let is_just_full = || refunded(take, taken, usage.bucket).is_some_and(|b| b.level == b.cap);
         let is_unsure =
             matches!(usage.refund, UsageRefund::AsBucket(_)) && take.receipt.is_some() && is_just_full();
@@ -102,7 +102,7 @@ impl UsageCharge {
     /// Whether this charge counts an [estimated cost that is not settled yet](quorate_quota::estimates),
     /// instead of billable usage.
     #[must_use]
-    pub fn is_of_estimate(&self) -> bool {
+    pub fn counts_open_estimate(&self) -> bool {
         EstimateLabel::marks(&self.label)
     }
 
@@ -251,7 +251,7 @@ impl UsageCounts {
         let mut used = std::mem::take(&mut taken.used);
         // Expire here too, in case nobody ever asks for unreported counts.
         self.expire(taken.now);
-        for charge in as_taken(take, taken) {
+        for charge in usage_as_applied(take, taken) {
             if (!taken.is_skipped() || planted(Bug::RetryCountedAgain))
                 && (taken.allowed || charge.is_unconditional)
             {
@@ -275,7 +275,7 @@ impl UsageCounts {
                 UsageRefund::Whole => i64::MIN,
             };
             count.total = count.total.saturating_add(cost).max(least);
-            if charge.is_of_estimate() {
+            if charge.counts_open_estimate() {
                 self.expiring.remove(&(std::mem::replace(&mut count.expires, now + ttl), bucket));
                 self.expiring.insert((count.expires, bucket));
             }
@@ -322,7 +322,7 @@ impl UsageCounts {
             total: count.total,
             label: count.label.clone(),
         };
-        let counts = rest.by_ref().take(FOUND_MAX).map(stored).collect();
+        let counts = rest.by_ref().take(COUNTS_PER_SCAN_MAX).map(stored).collect();
         let next = rest.next().and_then(|(bucket, _)| bucket.0.first_chunk().copied());
         let next = next.map(|at| KeyCursor { at: u64::from_be_bytes(at), ..from });
         CountPage::Found { counts, next, dropped_until: Micros::ZERO }

@@ -5,7 +5,7 @@
 //! or Redis empty. So a refusal lasts until the operator names another Redis, or allows the takeover.
 
 use quorate_os::durable;
-use quorate_store::installation::{InstallationConflict, InstallationRefusal, MayReplace};
+use quorate_store::installation::{InstallationConflict, InstallationRefusal, ReplaceableInstallations};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub(super) struct Ban {
 impl Ban {
     /// Whether the ban still holds for the Redis with this `key_space`, given what the operator allows it to
     /// replace.
-    pub(super) fn applies(&self, key_space: &str, may_replace: MayReplace) -> bool {
+    pub(super) fn applies(&self, key_space: &str, may_replace: ReplaceableInstallations) -> bool {
         let InstallationRefusal { objection, owner, .. } = &self.refusal;
         self.key_space == key_space
             && (*objection == InstallationConflict::OldCopy || !may_replace.allows(owner))

@@ -10,7 +10,7 @@ use crate::machine::sleep;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{BucketId, DatasetOrigin, Liveness, Slowdowns};
 use quorate_store::accounts::{self, AccountedStore, Accounts};
-use quorate_store::resend::{Answers, PrepareAgain, takes_again};
+use quorate_store::resend::{Answers, PrepareAgain, takes_for_resending};
 use quorate_store::{
     Charge, Consent, CountStatus, Install, KeyCursor, Listing, Prepare, Prepared, RegionStore, Session,
     SessionState, Store, StoreError, StoredCount, Take, Taken, Unreported,
@@ -170,7 +170,7 @@ impl AccountedStore for SimStore {
             route.report_take(&take, &spent);
             state.replica_spends += u64::from(is_replica && taken.allowed);
             let is_kept =
-                fate == Fate::Remembered && !takes_again([(&take, &taken)], Micros::ZERO).is_empty();
+                fate == Fate::Remembered && !takes_for_resending([(&take, &taken)], Micros::ZERO).is_empty();
             let change = is_kept.then(|| Change::Take(Box::new((take, taken.clone()))));
             (Ok(taken), change)
         };
@@ -202,7 +202,7 @@ impl Store for SimStore {
         taken
     }
 
-    fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+    fn last_usage_totals(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
         lock(self.numbering.as_ref()?).answers(dataset_id, span)
     }
 

@@ -11,8 +11,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
-    ABSENT_MAX, Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink,
-    SIGNED_OFF, SharedClock,
+    ABSENT_REPLICAS_MAX, Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink,
+    REPLICA_STOPPED_CLEANLY, SharedClock,
 };
 use quorate_store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
@@ -185,11 +185,11 @@ impl ReplicaLink for SimStore {
         .await
     }
 
-    async fn write_opened(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {
+    async fn write_opened_account(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {
         self.write(self.attached(), Write::Opened { bucket, opened, ttl }).await.map(drop)
     }
 
-    async fn read_opened(&self, bucket: BucketId) -> Result<Bytes, StoreError> {
+    async fn read_opened_account(&self, bucket: BucketId) -> Result<Bytes, StoreError> {
         self.call(self.attached(), move |state, _, now| {
             let live = state.data.opened.get(&bucket).filter(|(_, until)| now < *until);
             live.map(|(opened, _)| opened.clone()).unwrap_or_default()
@@ -210,8 +210,8 @@ impl ReplicaLink for SimStore {
         .await
     }
 
-    async fn note_unbilled(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
-        let Some(at) = at.filter(|at| *at != SIGNED_OFF) else {
+    async fn update_unbilled_list(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
+        let Some(at) = at.filter(|at| *at != REPLICA_STOPPED_CLEANLY) else {
             return self.write(self.attached(), Write::SignOff(replica, at)).await.map(drop);
         };
         self.call(self.attached(), move |state, _, _| state.data.signatures.insert(replica, at))
@@ -221,7 +221,7 @@ impl ReplicaLink for SimStore {
 
     async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {
         self.call(self.attached(), move |state, _, _| {
-            state.data.signatures.clone().into_iter().filter(|(_, at)| *at <= time).take(ABSENT_MAX).collect()
+            state.data.signatures.clone().into_iter().filter(|(_, at)| *at <= time).take(ABSENT_REPLICAS_MAX).collect()
         })
         .await
     }

@@ -7,7 +7,7 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpened,
+    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpenAnswer,
     SequenceNumber, WaitingReplicas,
 };
 use std::collections::BTreeMap;
@@ -130,12 +130,12 @@ impl StoreMembership {
         journal: &CallJournal<Placed>,
         session: u64,
         time: Micros,
-    ) -> RecoveryOpened {
+    ) -> RecoveryOpenAnswer {
         self.term = (self.term.max(journal.term()) + 1).max(time.0.unsigned_abs());
         (self.named, self.deposits) = (None, Some(Vec::new()));
         let may_have_written =
             |(_, entry): &(_, &Entry)| matches!(entry, Entry::Admitted(_) | Entry::RequestsRecovery);
-        RecoveryOpened {
+        RecoveryOpenAnswer {
             time,
             term: self.term,
             session,

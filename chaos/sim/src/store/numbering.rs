@@ -70,7 +70,7 @@ impl Numbering {
         next
     }
 
-    /// See [`Store::last_answers`](quorate_store::Store::last_answers).
+    /// See [`Store::last_usage_totals`](quorate_store::Store::last_usage_totals).
     pub fn answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
         let former = self.former.iter().map(|(id, journal)| (*id, journal));
         let (_, journal) =

@@ -11,7 +11,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::Session;
 use quorate_store::resend::{
-    AfterDeposit, Deposit, Enrolment, Recovery, RecoveryStep, Rejoin, RejoinStep, Remembered, takes_again,
+    RemainingCalls, Deposit, MembershipAnswer, Recovery, RecoveryStep, Rejoin, RejoinStep, Remembered, takes_for_resending,
 };
 
 /// How often a step breaks off, or its answer is lost. The recovery then begins anew.
@@ -155,7 +155,7 @@ fn resend(state: &mut StoreState, lacking: &Remembered<Placed>, session: Session
         _ if planted(Bug::NothingResent) => {}
         Change::Take(call) => {
             let counted = (state.refunded.clone(), state.read_debts.clone());
-            for take in takes_again([(&call.0, &call.1)], now - at) {
+            for take in takes_for_resending([(&call.0, &call.1)], now - at) {
                 state.take(&take, session, at);
             }
             (state.refunded, state.read_debts) = counted;
@@ -188,12 +188,12 @@ pub fn follow(own: &mut Numbering, progress: &mut Progress, server: &StoreServer
     }
     let membership = &mut state.data.membership;
     let status = membership.sign(own.id, &own.journal, time);
-    let answer = Enrolment { time, full: false, term: membership.term, status };
+    let answer = MembershipAnswer { time, full: false, term: membership.term, status };
     match progress.rejoin.next_step(&mut own.journal, is_named, answer) {
         RejoinStep::Serve => own.server = Some(identity),
         RejoinStep::Deposit(numbers) => {
             let calls = own.journal.own_calls.lacking(&numbers);
-            let rest = if calls.is_some() { AfterDeposit::Nothing } else { AfterDeposit::Forgotten };
+            let rest = if calls.is_some() { RemainingCalls::Nothing } else { RemainingCalls::Forgotten };
             let deposit = Deposit { replica: own.id, calls: calls.unwrap_or_default(), rest };
             // A replica whose call fails asks again, and so may deposit twice.
             let times = 1 + usize::from(server.rng.percent(BROKEN_PERCENT));

@@ -210,11 +210,11 @@ impl StoreServer {
     /// What a standby sees.
     pub fn owner(&self) -> Option<SessionOwner> {
         let (now, state) = (self.now(), self.state());
-        let unattended_for = state.data.gate.map(|gate| gate.until - now);
+        let replica_gate_open_for = state.data.gate.map(|gate| gate.until - now);
         Some(SessionOwner {
             dataset_id: state.session?.dataset_id,
             silent_for: now - state.data.heartbeat,
-            unattended_for,
+            replica_gate_open_for,
         })
     }
 

@@ -75,7 +75,7 @@ pub fn repeat_division(core: &Core, order: &mut Order<'_>) {
     let paid_by = |line: &Line<'_>| {
         let mut charges = costs
             .iter()
-            .filter(|cost| !cost.is_of_estimate())
+            .filter(|cost| !cost.counts_open_estimate())
             .map(|cost| &cost.charge)
             .filter(|charge| charge.cost.is_positive());
         let charge = charges.find(|of| (of.bucket, of.descriptor) == (line.name, line.matched.descriptor));

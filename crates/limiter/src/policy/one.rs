@@ -17,7 +17,7 @@ use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::{Division, OnPartition, Policy, Share, unleased_lack_max};
-use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowPast};
+use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowLossEvents};
 use quorate_telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
 
@@ -86,7 +86,7 @@ pub struct ActivePolicy {
 }
 
 /// The events in a `split` quota's windows that change how many tokens count as lost after a data loss. See
-/// [`WindowPast`].
+/// [`WindowLossEvents`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct PastWindows {
     /// The largest share that the region has had, and the windows to which it applies.
@@ -371,9 +371,9 @@ impl ActivePolicy {
 
     /// The events in this window of a `split` quota that change how many tokens count as lost: the region's
     /// largest share, and any return of withheld tokens.
-    fn past_of(&self, window: Window) -> WindowPast {
+    fn past_of(&self, window: Window) -> WindowLossEvents {
         let largest = self.past.largest_share.filter(|(until, _)| until.concerns(window));
-        WindowPast {
+        WindowLossEvents {
             largest_share: largest.map_or(Tokens::ZERO, |(_, share)| share),
             given_back_at: self
                 .past

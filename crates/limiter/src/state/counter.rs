@@ -35,7 +35,7 @@ impl Counter {
 
     /// Whether this count stands for an [open estimate](quorate_quota::estimates): a charge that is billed
     /// only once it is settled.
-    pub fn is_of_estimate(&self) -> bool {
+    pub fn counts_open_estimate(&self) -> bool {
         EstimateLabel::marks(&self.label)
     }
 }

@@ -69,8 +69,8 @@ impl DeferredCost {
         self.refill.is_some()
     }
 
-    pub fn is_of_estimate(&self) -> bool {
-        self.counter.as_ref().is_some_and(|counter| counter.is_of_estimate())
+    pub fn counts_open_estimate(&self) -> bool {
+        self.counter.as_ref().is_some_and(|counter| counter.counts_open_estimate())
     }
 
     /// Whether this entry tells the pool the actual cost of an open estimate. It is sent instead of the

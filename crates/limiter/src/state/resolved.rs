@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_store::maps::ProcessKeyed;
+use quorate_store::maps::ProcessKeyedHasher;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -95,10 +95,10 @@ pub struct ResolvedCache([Mutex<ResolvedShard>; SHARDS]);
 struct ResolvedShard {
     revision: u64,
     bytes: usize,
-    entries: HashMap<ResolvedKey, Arc<Resolved>, ProcessKeyed>,
+    entries: HashMap<ResolvedKey, Arc<Resolved>, ProcessKeyedHasher>,
     /// The latest [`Resolved::own`] for each policy and limit size. Customers on the same plan share that
     /// copy, which keeps it in the processor's cache.
-    own: HashMap<(u32, Tokens, Tokens), Arc<ActivePolicy>, ProcessKeyed>,
+    own: HashMap<(u32, Tokens, Tokens), Arc<ActivePolicy>, ProcessKeyedHasher>,
 }
 
 impl Default for ResolvedCache {

@@ -7,9 +7,9 @@
 use crate::lock;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
-use quorate_store::maps::ProcessKeyed;
+use quorate_store::maps::ProcessKeyedHasher;
 use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep, Store,
+    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep, Store,
 };
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -29,8 +29,8 @@ pub struct SettledReceipts {
 /// The settled receipts in two generations, and the last data loss. Times are on the daemon's clock.
 #[derive(Default)]
 struct SettledGenerations {
-    young: HashMap<ReceiptId, Settled, ProcessKeyed>,
-    old: HashMap<ReceiptId, Settled, ProcessKeyed>,
+    young: HashMap<ReceiptId, Settled, ProcessKeyedHasher>,
+    old: HashMap<ReceiptId, Settled, ProcessKeyedHasher>,
     last_at: Micros,
     loss: Option<LastDataLoss>,
 }
@@ -38,7 +38,7 @@ struct SettledGenerations {
 /// What is kept of a settlement in order to recognize its repeat.
 #[derive(Clone, Copy)]
 struct Settled {
-    home: ReceiptHome,
+    home: ReceiptCustomer,
     digest: [u8; 16],
     windows_at: Micros,
     at: Micros,
@@ -118,7 +118,7 @@ impl SettledReceipts {
             action: ReceiptAction::Settle,
             digest,
             windows_at,
-            kept: ReceiptKept::AsUsual,
+            kept: ReceiptRetention::AsUsual,
             limits,
         };
         all.into_iter().map(step).collect()

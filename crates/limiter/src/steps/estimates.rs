@@ -18,7 +18,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::estimates::{Charged, EstimateLabel, EstimatedCost, OpenEstimate};
 use quorate_quota::usage::{PaidFor, Payer, REPORT_WITHIN, UsageLabel};
 use quorate_quota::verdict::{LimitVerdict, Reason};
-use quorate_store::{ReceiptHome, ReceiptId, UsageCharge, UsageRefund};
+use quorate_store::{ReceiptCustomer, ReceiptId, UsageCharge, UsageRefund};
 use std::sync::Arc;
 
 /// How long the store keeps the count of an estimate that has been settled. Once the count is gone, its
@@ -30,7 +30,7 @@ const RETRY_AFTER: Micros = Micros::seconds(5);
 /// The id of a usage count for the estimate with this receipt, whose request came at the time `at`. The time
 /// is part of the id, since a caller may reuse a request id once its receipt has expired. In a Redis Cluster
 /// the count is on the shard of the receipt's customer.
-pub fn count_id((id, home): (ReceiptId, ReceiptHome), at: Micros, purpose: &[u8]) -> BucketId {
+pub fn count_id((id, home): (ReceiptId, ReceiptCustomer), at: Micros, purpose: &[u8]) -> BucketId {
     let (mut count, mut hasher) = (BucketId::default(), blake3::Hasher::new());
     hasher.update(b"estimate").update(&id.0).update(&at.0.to_le_bytes()).update(purpose);
     hasher.finalize_xof().fill(&mut count.0);

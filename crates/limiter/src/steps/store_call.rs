@@ -14,7 +14,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, EXACT_MAX};
 use quorate_quota::counted::{Allowance, CountAction, whole_cost};
 use quorate_quota::policy::OnStoreFailure;
-use quorate_store::{CHARGES_MAX, Charge, CountCharge, IfLate, Store, StoreError, Take, TakeCharge, Taken};
+use quorate_store::{CHARGES_MAX, Charge, CountCharge, LateAnswerRule, Store, StoreError, Take, TakeCharge, Taken};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace_span;
 use tracing::Instrument as _;
@@ -33,22 +33,22 @@ pub async fn send<S: Store>(
 
 /// What to do with a call that reaches the store after its timeout. Its charges are kept only if
 /// `on_store_failure` has admitted the request without counting it elsewhere. Otherwise they are refunded.
-fn if_late(lines: &[Line<'_>]) -> IfLate {
+fn if_late(lines: &[Line<'_>]) -> LateAnswerRule {
     let passes_uncounted = |line: &Line<'_>| match line.policy.policy.on_store_failure {
         OnStoreFailure::Allow => true,
         OnStoreFailure::Deny => !line.is_enforced() || !line.is_limited(),
         OnStoreFailure::Local | OnStoreFailure::AllowAndCount => false,
     };
     if lines.iter().all(|line| passes_uncounted(line) || line.is_idle() && line.is_credit()) {
-        IfLate::Stands
+        LateAnswerRule::Stands
     } else if lines
         .iter()
         .filter(|line| line.charges_always() && !line.is_idle())
         .all(|line| line.is_deferrable())
     {
-        IfLate::RefundAll
+        LateAnswerRule::RefundAll
     } else {
-        IfLate::RefundFitting
+        LateAnswerRule::RefundFitting
     }
 }
 

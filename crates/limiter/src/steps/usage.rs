@@ -168,7 +168,7 @@ fn refund_rule(line: &Line<'_>, is_settlement: bool) -> UsageRefund {
         _ if line
             .counter
             .as_ref()
-            .is_some_and(|counter| counter.is_advance() || counter.is_of_estimate()) =>
+            .is_some_and(|counter| counter.is_advance() || counter.counts_open_estimate()) =>
         {
             UsageRefund::Whole
         }

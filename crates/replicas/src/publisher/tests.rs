@@ -53,16 +53,16 @@ impl ReplicaLink for GateStore {
     async fn read_customers_part(&self, _: CustomersPart) -> Answer<Bytes> {
         unreachable!()
     }
-    async fn write_opened(&self, _: BucketId, _: Bytes, _: Micros) -> Answer<()> {
+    async fn write_opened_account(&self, _: BucketId, _: Bytes, _: Micros) -> Answer<()> {
         unreachable!()
     }
-    async fn read_opened(&self, _: BucketId) -> Answer<Bytes> {
+    async fn read_opened_account(&self, _: BucketId) -> Answer<Bytes> {
         unreachable!()
     }
     async fn send(&self, _: Mailbox, _: Bytes) -> Answer<()> {
         unreachable!()
     }
-    async fn note_unbilled(&self, _: u64, _: Option<Micros>) -> Answer<()> {
+    async fn update_unbilled_list(&self, _: u64, _: Option<Micros>) -> Answer<()> {
         unreachable!()
     }
     async fn absent_since(&self, _: Micros) -> Answer<Vec<(u64, Micros)>> {

@@ -4,7 +4,7 @@
 //! disk how much is open. A *dataset* is the store's data since it was last empty. The *member* is the
 //! region's main daemon, which votes in Raft. A *replica* is a further daemon that uses the same Redis.
 
-use crate::{ChargeWindow, TakeCharge, WindowPast};
+use crate::{ChargeWindow, TakeCharge, WindowLossEvents};
 use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::{AbsentBucket, BucketId, DatasetOrigin, WindowStart};
 use quorate_quota::calendar::Window;
@@ -54,9 +54,9 @@ pub(super) struct Account {
     /// A lower bound on the tokens spent from this dataset, taken from the store's answers.
     pub(super) spent: Tokens,
     /// Whether `spent` is up to date with the store's answers for this dataset. Not saved to disk.
-    pub(super) knows_spent: bool,
+    pub(super) is_spent_current: bool,
     /// The part of the `lost` tokens that was probably not spent. Not saved to disk.
-    pub(super) lost_unspent: Tokens,
+    pub(super) lost_unspent_tokens: Tokens,
     /// The total cost of requests in flight.
     pub(super) in_flight: Tokens,
     /// The dataset to which the tokens were opened. See [`Dataset::id`].
@@ -76,13 +76,13 @@ impl Account {
         // look unused.
         let expires_at = window.window.end + window.window.length().mul_div(1, 32) + RETENTION;
         let (dataset_id, is_overdue) = (dataset.id, is_overdue(charge));
-        Self { dataset_id, expires_at, is_overdue, knows_spent: true, ..Self::default() }
+        Self { dataset_id, expires_at, is_overdue, is_spent_current: true, ..Self::default() }
     }
 
     /// How many tokens of the region's `share` are open to the current dataset and probably unspent.
     pub(super) fn unspent(&self, share: Tokens) -> Tokens {
         let open = (self.opened - self.lost - self.spent).or_zero();
-        match self.knows_spent {
+        match self.is_spent_current {
             true => open,
             false if self.opened < share + self.supplement => open.min(share.percent(OPEN_AHEAD_PERCENT)),
             false => Tokens::ZERO,
@@ -105,7 +105,7 @@ pub(super) fn advance(share: Tokens, window: &ChargeWindow) -> Tokens {
 ///
 /// An unconditional charge needs none, since the store has taken it anyway. A charge without a cost needs the
 /// level that it `must_leave`, up to the tokens `left`.
-pub(super) fn still_needed(charge: &TakeCharge, left: Tokens) -> Tokens {
+pub(super) fn tokens_needed_for_retry(charge: &TakeCharge, left: Tokens) -> Tokens {
     let needed = charge.cost.max(charge.debt.must_leave.min(left)).or_zero();
     if charge.debt.debt_max.is_some() { Tokens::ZERO } else { needed }
 }
@@ -125,7 +125,7 @@ pub struct OpenRequest {
     #[serde(skip)]
     pub scale: Scale,
     #[serde(skip)]
-    pub past: WindowPast,
+    pub past: WindowLossEvents,
 }
 
 impl OpenRequest {

@@ -13,7 +13,7 @@
 //! share in that window. For a customer's quota that size is unknown, so after a reduction only the former
 //! quota is certain to hold.
 
-use super::account::{Dataset, OpenRequest, OpenedAccount, advance, is_overdue, still_needed};
+use super::account::{Dataset, OpenRequest, OpenedAccount, advance, is_overdue, tokens_needed_for_retry};
 use super::request::{AccountSource, AccountedStore, accounted, take_with};
 use super::table::OpenedCapacity;
 use crate::maps::BucketMap;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The most cached accounts. An account that is not cached costs a read from the store.
-const CACHED_MAX: usize = 50_000;
+const CACHED_ACCOUNTS_MAX: usize = 50_000;
 /// The most requests for more quota that may wait to be sent to the member.
 const REQUESTS_MAX: usize = 1_024;
 /// The pauses between a waiting request's polls for the member's answer, half a second in all.
@@ -98,7 +98,7 @@ impl RemoteAccounts {
         change: impl FnOnce(&mut CachedAccount) -> T,
     ) -> T {
         let mut all = lock(&self.cached);
-        if all.len() >= CACHED_MAX {
+        if all.len() >= CACHED_ACCOUNTS_MAX {
             all.clear();
         }
         let cached = all.entry(bucket).or_default();
@@ -221,7 +221,7 @@ where
         };
         let spent = outcome.cap - outcome.level;
         let left = most - spent;
-        let cost = still_needed(charge, left);
+        let cost = tokens_needed_for_retry(charge, left);
         // A report of past usage is charged even if it does not fit, so it needs no retry.
         let is_report = !charge.enforce && charge.debt.debt_max.is_some();
         if !outcome.fits && cost <= left && !is_report {

@@ -6,7 +6,7 @@
 //! The request's cost is opened before it is sent, so one attempt usually suffices. A retry is needed when
 //! the account underestimates spending: after a daemon restart, or when only the store knows the amount.
 
-use super::account::{Dataset, still_needed};
+use super::account::{Dataset, tokens_needed_for_retry};
 use super::table::{Accounts, OpenedCapacity};
 use crate::{
     AccountedCharges, Charge, ChargeOutcome, ChargeWindow, StoreError, Take, TakeCharge, Taken, TakenCharge,
@@ -127,12 +127,12 @@ pub(super) async fn take_with<S: AccountedStore>(
     let began = Instant::now();
     for left in (0..ATTEMPTS_MAX).rev() {
         let dataset = store.dataset().ok_or(StoreError::Unavailable)?;
-        attempt.block_doubtful_shares(&dataset);
+        attempt.block_possibly_pooled_shares(&dataset);
         match accounts.catch_up(&attempt.take, &dataset, merged.is_some()).await {
             Err(_) if attempt.positions.is_some() => break,
             caught_up => caught_up?,
         }
-        let opened = OpenedTake::open(accounts, &attempt.take, &dataset);
+        let opened = InFlightTake::open(accounts, &attempt.take, &dataset);
         let taken = match store.take_direct(opened.for_store(&dataset, began)).await {
             // The store has just lost its data, and the request was not sent.
             Err(StoreError::Unavailable)
@@ -166,7 +166,7 @@ struct Attempt {
     take: Take,
     /// The index of each charge in the original request. `None` if this is the whole request.
     positions: Option<Vec<usize>>,
-    /// The indexes of the charges that may not spend the region's share: see `block_doubtful_shares`.
+    /// The indexes of the charges that may not spend the region's share: see `block_possibly_pooled_shares`.
     blocked: Vec<usize>,
 }
 
@@ -177,7 +177,7 @@ impl Attempt {
     /// Such a share cannot have an account. An account would reopen a share that is lost, and a pooled window
     /// would later mistake the bucket for a whole reserve. Nor may the share be spent without an account,
     /// since a `split` window would open the same tokens again.
-    fn block_doubtful_shares(&mut self, dataset: &Dataset) {
+    fn block_possibly_pooled_shares(&mut self, dataset: &Dataset) {
         let Take { accounts, charges, .. } = &mut self.take;
         accounts.windows.retain(|window| match charges.get_mut(window.charge) {
             Some(Charge::Bucket(charge)) if window.may_be_pooled && !dataset.covers(charge.initial) => {
@@ -249,13 +249,13 @@ impl Attempt {
 }
 
 /// A request whose costs the accounts count as in flight until this is dropped.
-struct OpenedTake<'a, B: AccountSource> {
+struct InFlightTake<'a, B: AccountSource> {
     accounts: &'a B,
     take: &'a Take,
     openings: Vec<OpenedCapacity>,
 }
 
-impl<'a, B: AccountSource> OpenedTake<'a, B> {
+impl<'a, B: AccountSource> InFlightTake<'a, B> {
     fn open(accounts: &'a B, take: &'a Take, dataset: &Dataset) -> Self {
         let mut opened = Self { accounts, take, openings: Vec::new() };
         opened.charges().for_each(|(charge, window)| accounts.open_for(charge, window, dataset));
@@ -321,7 +321,7 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
                 retry.push(window.charge);
             } else if fits_now {
                 // A denied request does not retry its shadow charge, so compare the cost with the share.
-                outcome.fits = still_needed(charge, left) <= left;
+                outcome.fits = tokens_needed_for_retry(charge, left) <= left;
             }
         }
         (taken, retry)
@@ -329,7 +329,7 @@ impl<'a, B: AccountSource> OpenedTake<'a, B> {
 }
 
 /// Takes the request's costs out of the amount in flight, even if the request is cancelled.
-impl<B: AccountSource> Drop for OpenedTake<'_, B> {
+impl<B: AccountSource> Drop for InFlightTake<'_, B> {
     fn drop(&mut self) {
         self.charges().for_each(|(charge, _)| self.accounts.finish(charge));
     }

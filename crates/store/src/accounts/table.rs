@@ -9,7 +9,7 @@ mod for_replicas;
 mod set_back;
 mod supplement;
 
-use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, still_needed};
+use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, tokens_needed_for_retry};
 use super::journal::{self, AccountJournal, JournalRecord, RecoveredAccounts};
 use crate::maps::BucketMap;
 use crate::{ChargeWindow, TakeCharge, TakenCharge};
@@ -149,19 +149,19 @@ impl Accounts {
         let Some(account) = shard.accounts.get_mut(&charge.bucket) else { return };
         if !dataset.covers(charge.initial) {
             let presumed = (self.lost_advance(charge, window) - account.lost).or_zero();
-            (account.lost, account.lost_unspent) = (account.lost + presumed, account.lost_unspent + presumed);
+            (account.lost, account.lost_unspent_tokens) = (account.lost + presumed, account.lost_unspent_tokens + presumed);
             account.opened = account.opened.max(account.lost);
         } else {
-            let unspent = self.advance(charge, window).max(account.lost_unspent);
+            let unspent = self.advance(charge, window).max(account.lost_unspent_tokens);
             account.supplement = account.supplement.max(window.given_back(account.lost, unspent));
         }
         account.in_flight += cost;
-        self.open_up_to((charge, window), account, account.spent + account.in_flight);
+        self.open_tokens_up_to((charge, window), account, account.spent + account.in_flight);
     }
 
     /// Opens enough tokens for the current dataset to spend `spent`, plus [`OPEN_AHEAD_PERCENT`] of the
     /// region's share. Opens nothing if the share cannot cover `spent`.
-    fn open_up_to(
+    fn open_tokens_up_to(
         &self,
         (charge, window): (&TakeCharge, &ChargeWindow),
         account: &mut Account,
@@ -171,7 +171,7 @@ impl Accounts {
         if wanted > account.opened && wanted <= share {
             let ahead = window.scale.down(share.percent(OPEN_AHEAD_PERCENT));
             let ahead = ahead.max(self.advance(charge, window));
-            self.set_opened(&charge.bucket, account, (wanted + ahead).min(share));
+            self.set_opened_tokens(&charge.bucket, account, (wanted + ahead).min(share));
         }
     }
 
@@ -214,7 +214,7 @@ impl Accounts {
 
     /// Sets the account's opened tokens. It writes the journal first, so that the store never spends
     /// unrecorded tokens.
-    fn set_opened(&self, bucket: &BucketId, account: &mut Account, opened: Tokens) {
+    fn set_opened_tokens(&self, bucket: &BucketId, account: &mut Account, opened: Tokens) {
         let new = Account { opened, ..*account };
         if self.journal.write(&JournalRecord::Account(*bucket, new)) {
             *account = new;
@@ -291,21 +291,21 @@ impl Accounts {
         let share = share + account.supplement;
         // With other requests in flight, this answer may be older than one already recorded.
         account.spent = if account.in_flight > cost { account.spent.max(spent) } else { spent.or_zero() };
-        account.knows_spent = true;
+        account.is_spent_current = true;
         // The store shows what was spent, but not what replicas may still spend.
         let verifies = account.is_unverified && !self.has_advances();
         if account.lost + spent > account.opened || verifies {
             account.is_unverified &= !verifies;
-            self.set_opened(&charge.bucket, account, account.opened.max(account.lost + spent));
+            self.set_opened_tokens(&charge.bucket, account, account.opened.max(account.lost + spent));
         }
         let left = share - account.lost - spent;
-        let cost = still_needed(charge, left);
+        let cost = tokens_needed_for_retry(charge, left);
         if outcome.fits || cost > left {
             return (left, false);
         }
         if cost.is_positive() {
             account.spent = spent.or_zero();
-            self.open_up_to((charge, window), account, spent + cost);
+            self.open_tokens_up_to((charge, window), account, spent + cost);
         }
         // Even a charge without a positive cost can fail, if others opened and spent more after it was sent.
         (left, account.opened.min(share) - account.lost - spent >= cost)
@@ -318,7 +318,7 @@ impl Accounts {
         shard
             .accounts
             .get(&charge.bucket)
-            .map_or(Tokens::ZERO, |of| (of.lost_unspent - of.supplement).or_zero())
+            .map_or(Tokens::ZERO, |of| (of.lost_unspent_tokens - of.supplement).or_zero())
     }
 
     /// Removes the charge from the amount in flight, whatever its outcome.
@@ -340,7 +340,7 @@ impl Accounts {
             let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
             for (bucket, account) in shard.accounts.iter_mut().filter(|(_, account)| account.is_unverified) {
                 account.is_unverified = false;
-                self.set_opened(bucket, account, account.opened);
+                self.set_opened_tokens(bucket, account, account.opened);
             }
         }
         self.set_complete_since(Micros(-1));
@@ -410,9 +410,9 @@ impl AccountShard {
         }
         let (Account { opened, supplement, expires_at, .. }, dataset_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
-        let lost_unspent = account.lost_unspent + account.unspent(charge.shape.cap);
-        let new = Account { dataset_id, expires_at, is_overdue, knows_spent: true, ..Account::default() };
-        *account = Account { opened, lost, lost_unspent, supplement, ..new };
+        let lost_unspent_tokens = account.lost_unspent_tokens + account.unspent(charge.shape.cap);
+        let new = Account { dataset_id, expires_at, is_overdue, is_spent_current: true, ..Account::default() };
+        *account = Account { opened, lost, lost_unspent_tokens, supplement, ..new };
     }
 
     fn has_space(&mut self, now: Micros) -> bool {

@@ -4,7 +4,7 @@
 //! The member keeps a *record* in Redis that identifies its data folder (its *installation*). The record's
 //! *condition* is the part that changes while the member runs, such as the Raft commit index.
 
-use super::{CheckProgress, Condition, Folder, InstallationBasis, InstallationRefusal, Origin, Record};
+use super::{CheckProgress, Condition, Folder, RedisUseBasis, InstallationRefusal, Origin, Record};
 use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
@@ -85,10 +85,10 @@ impl InstallationCheck {
     }
 
     /// Notes that the check has passed: the member may use Redis, where `record` replaces the `former` one.
-    pub(crate) fn confirm(&self, basis: InstallationBasis, former: Option<Record>, record: Record) {
+    pub(crate) fn confirm(&self, basis: RedisUseBasis, former: Option<Record>, record: Record) {
         let mut folder = lock(&self.folder);
         let is_first = folder.last_written_at.replace(record.written_at).is_none();
-        let other = former.as_ref().filter(|_| basis != InstallationBasis::Own);
+        let other = former.as_ref().filter(|_| basis != RedisUseBasis::Own);
         folder.replaced.extend(other.map(Record::as_replaced));
         folder.origin = Origin::Established;
         *lock(&self.record) = record;

@@ -37,7 +37,7 @@ fn with_record(mut traces: Traces, change: impl FnOnce(&mut Record)) -> Traces {
     traces
 }
 
-fn judge(folder: &Folder, traces: &Traces) -> Result<InstallationBasis, InstallationConflict> {
+fn judge(folder: &Folder, traces: &Traces) -> Result<RedisUseBasis, InstallationConflict> {
     let basis = folder.basis_for_use(traces).unwrap_or_else(|| folder.basis_for_replacing(traces, false));
     basis.map_err(|refusal| refusal.objection)
 }
@@ -47,9 +47,9 @@ fn only_another_folder_waits_for_the_last_daemon() {
     let (own, found) = (folder(1, Origin::Established), traces(1));
     assert_eq!(own.silence_needed(&found, NOW), Micros::ZERO);
     let elsewhere = with_record(found.clone(), |record| record.installation.place = None);
-    assert_eq!(own.silence_needed(&elsewhere, NOW), OWN_SILENT_AFTER);
-    assert_eq!(own.silence_needed(&elsewhere, NOW + OWN_SILENT_AFTER), Micros::ZERO);
-    assert_eq!(own.silence_needed(&elsewhere, Micros::ZERO), OWN_SILENT_AFTER, "Redis' clock went back");
+    assert_eq!(own.silence_needed(&elsewhere, NOW), SAME_FOLDER_STOPPED_AFTER);
+    assert_eq!(own.silence_needed(&elsewhere, NOW + SAME_FOLDER_STOPPED_AFTER), Micros::ZERO);
+    assert_eq!(own.silence_needed(&elsewhere, Micros::ZERO), SAME_FOLDER_STOPPED_AFTER, "Redis' clock went back");
     assert_eq!(folder(2, Origin::Founded).silence_needed(&found, NOW + NOW), TAKEOVER_AFTER);
 }
 
@@ -73,7 +73,7 @@ fn a_running_member_regains_a_redis_that_a_stranger_found_empty() {
     let running =
         |at| Folder { last_written_at: Some(NOW - Micros::seconds(at)), ..folder(1, Origin::Established) };
     assert_eq!(running(9).silence_needed(&traces(2), NOW), Micros::ZERO);
-    assert_eq!(judge(&running(9), &traces(2)), Ok(InstallationBasis::Reclaimed));
+    assert_eq!(judge(&running(9), &traces(2)), Ok(RedisUseBasis::Reclaimed));
     let replaced = with_record(traces(2), |record| record.replaces = Some(1));
     let restored = with_record(traces(2), |record| record.installation.node = 512);
     for (folder, traces) in [(running(1), traces(2)), (running(9), replaced), (running(9), restored)] {
@@ -86,7 +86,7 @@ fn a_running_member_regains_a_redis_that_a_stranger_found_empty() {
 fn a_replaced_record_may_return_but_its_installation_may_not() {
     let replaced = Vec::from_iter(traces(1).record.map(|record| record.as_replaced()));
     let successor = Folder { replaced, ..folder(2, Origin::Established) };
-    assert_eq!(judge(&successor, &traces(1)), Ok(InstallationBasis::Reclaimed));
+    assert_eq!(judge(&successor, &traces(1)), Ok(RedisUseBasis::Reclaimed));
     let later = with_record(traces(1), |record| record.written_at += Micros(1));
     assert_eq!(judge(&successor, &later), Err(InstallationConflict::HadCustomersOrUsage));
 }
@@ -96,7 +96,7 @@ fn a_founder_that_comes_late_is_no_successor() {
     let mut joined = folder(2, Origin::Joined);
     assert_eq!(judge(&joined, &traces(1)), Err(InstallationConflict::HadCustomersOrUsage));
     joined.installation.node = 4;
-    assert_eq!(judge(&joined, &traces(1)), Ok(InstallationBasis::Successor));
+    assert_eq!(judge(&joined, &traces(1)), Ok(RedisUseBasis::Successor));
 }
 
 fn logged(dataset_id: u64, sessions: u32) -> LoggedData {
@@ -136,9 +136,9 @@ fn a_record_says_nothing_about_the_folder_of_a_later_session() {
         (later, Folder { session: nonce, commit: 49, ..folder(1, Origin::Established) })
     };
     let (later, its_folder) = after(false);
-    assert_eq!(judge(&its_folder, &later), Ok(InstallationBasis::Own));
+    assert_eq!(judge(&its_folder, &later), Ok(RedisUseBasis::Own));
     let restored = Folder { installation: installation(2, 1), ..its_folder.clone() };
-    assert_eq!(judge(&restored, &later), Ok(InstallationBasis::Unrecorded));
+    assert_eq!(judge(&restored, &later), Ok(RedisUseBasis::Unrecorded));
     assert_eq!(judge(&Folder { session: 1, ..its_folder }, &later), Err(InstallationConflict::OldCopy));
     let (of_standby, copy) = after(true);
     assert_eq!(judge(&copy, &of_standby), Err(InstallationConflict::OldCopy));

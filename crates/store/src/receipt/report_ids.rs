@@ -5,21 +5,21 @@
 //! their own, and new ones evict the oldest. Redis packs both into strings called *pages*. `report_ids.lua`
 //! does in Redis what [`ReportIds`] does in memory.
 
-use super::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep};
+use super::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep};
 use quorate_quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
 
 const LIFETIME: Micros = Micros::seconds(86_400);
 /// Redis has one page of report ids for this many pages of receipts.
-const PAGES_PER_PAGE: u32 = 12;
+const RECEIPT_PAGES_PER_ID_PAGE: u32 = 12;
 /// The embedded store keeps at most `ReceiptLimits::max` divided by this many report ids. There, an id takes
 /// as much memory as a receipt.
-const ROOM_DIVISOR: u64 = 4 * super::OWN_KEY_ROOM;
+const REPORT_ID_CAPACITY_DIVISOR: u64 = 4 * super::OWN_KEY_ROOM;
 
 impl ReceiptLimits {
     /// The number of pages of report ids in Redis.
     pub(crate) fn pages_of_report_ids(self) -> u32 {
-        self.pages.get().div_ceil(PAGES_PER_PAGE)
+        self.pages.get().div_ceil(RECEIPT_PAGES_PER_ID_PAGE)
     }
 }
 
@@ -36,7 +36,7 @@ impl ReportIds {
     /// issues a receipt.
     pub(super) fn find(&self, step: &ReceiptStep, now: Micros) -> Option<FoundReceipt> {
         let looks = matches!(step.action, ReceiptAction::Read | ReceiptAction::Issue);
-        (looks && step.kept == ReceiptKept::ForADay).then_some(())?;
+        (looks && step.kept == ReceiptRetention::ForADay).then_some(())?;
         let &(digest, at) = self.by_id.get(&step.id).filter(|(_, at)| now < *at + LIFETIME)?;
         let (is_same, age) = (digest == step.digest, now - at);
         Some(FoundReceipt { is_same, is_settled: false, age, windows_at: Micros::ZERO })
@@ -45,9 +45,9 @@ impl ReportIds {
     /// Records the id of an allowed report, or removes it if the `step` revokes the report's receipt.
     pub(super) fn apply(&mut self, step: &ReceiptStep, now: Micros) {
         match (step.kept, step.action) {
-            (ReceiptKept::ForADay, ReceiptAction::Revoke) => drop(self.by_id.remove(&step.id)),
-            (ReceiptKept::ForADay, ReceiptAction::Issue) => {
-                let most = usize::try_from(step.limits.max / ROOM_DIVISOR).unwrap_or(usize::MAX).max(256);
+            (ReceiptRetention::ForADay, ReceiptAction::Revoke) => drop(self.by_id.remove(&step.id)),
+            (ReceiptRetention::ForADay, ReceiptAction::Issue) => {
+                let most = usize::try_from(step.limits.max / REPORT_ID_CAPACITY_DIVISOR).unwrap_or(usize::MAX).max(256);
                 while let Some(&(id, at)) = self.oldest_first.front()
                     && (self.oldest_first.len() >= most || at + LIFETIME <= now)
                 {

@@ -36,11 +36,11 @@ use tokio::time::timeout;
 
 /// A daemon that has written the meta key within this time counts as alive. A daemon from which it has taken
 /// the buckets does not take them back meanwhile.
-const ALIVE_WITHIN: Micros = Micros::seconds(5);
+const OWNER_ALIVE_WITHIN: Micros = Micros::seconds(5);
 
 /// What this daemon remembers of its last session.
 #[derive(Default)]
-pub(super) struct SessionHistory {
+pub(super) struct LastSessionState {
     contender: Contender,
     session: Option<Session>,
     /// The Redis `run_id` of each shard's server in the last session.
@@ -52,7 +52,7 @@ pub(super) struct SessionHistory {
     healthy: Vec<Option<Arc<ShardSession>>>,
 }
 
-impl SessionHistory {
+impl LastSessionState {
     pub(super) fn new(contender: Contender, run_ids: Vec<String>) -> Self {
         Self { contender, run_ids, ..Self::default() }
     }
@@ -75,7 +75,7 @@ impl SessionHistory {
 /// What a daemon proposes when it claims a meta key: the ids to use for a new session or dataset, and the
 /// conditions of its claim.
 #[derive(Default)]
-struct SessionBid {
+struct SessionClaim {
     session: u64,
     dataset_id: u64,
     /// The daemon already knows that the stored data is invalid.
@@ -101,7 +101,7 @@ pub(super) type AttachedShard = (Connection, Arc<ShardSession>);
 pub(super) async fn attach(
     state: &RedisState,
     addresses: Vec<Address>,
-    history: &mut SessionHistory,
+    history: &mut LastSessionState,
 ) -> Result<Vec<AttachedShard>, CallError> {
     let opened = join_all(addresses.iter().map(|address| state.deployment.connect(address))).await;
     let connections = opened.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -114,7 +114,7 @@ pub(super) async fn attach(
     }
     let is_verified =
         history.session.is_none() && succession::complete(state, &connections, &addresses).await?;
-    let new_placement = switch::for_new_data(state);
+    let new_placement = switch::placement_for_new_data(state);
     let run_ids: Vec<String> = connections.iter().map(|c| c.info.run_id.clone()).collect();
     let has_ended = history.session.is_some() || state.lost.load(Ordering::SeqCst);
     if history.contender.standby && (has_ended || history.run_ids != run_ids) {
@@ -222,7 +222,7 @@ async fn salvage_usage(
 /// Reattaches a standalone daemon (one without a cluster or leases) to a shard, and accepts whatever data the
 /// shard holds.
 pub(super) async fn rejoin_shared(shard: &ShardState, connection: &Connection) -> Result<(), CallError> {
-    let (history, bid) = (SessionHistory::default(), SessionBid::default());
+    let (history, bid) = (LastSessionState::default(), SessionClaim::default());
     let ((sent, received), answer) = attach_shard(shard, &history, connection, &bid).await?;
     *shard.clock() = Some(ClockBounds::new(sent, received, answer.time));
     Ok(())
@@ -259,7 +259,7 @@ pub(super) async fn inspect_shard(
 }
 
 /// Whether a server may have come back with older data, without a trace in `INFO`.
-fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool {
+fn is_unverifiable(history: &LastSessionState, connections: &[Connection]) -> bool {
     let reconnects = history.session.is_some();
     connections.iter().any(|c| c.info.hides_restarts() || reconnects && c.info.hides_failovers())
 }
@@ -268,7 +268,7 @@ fn is_unverifiable(history: &SessionHistory, connections: &[Connection]) -> bool
 /// says that the data is known to have all writes of the last member.
 async fn claim_all_shards(
     state: &RedisState,
-    history: &SessionHistory,
+    history: &LastSessionState,
     connections: &[Connection],
     (lost, grace, placement): (bool, Micros, Placement),
     is_verified: bool,
@@ -276,7 +276,7 @@ async fn claim_all_shards(
     let (session, yields_to_owner) =
         (history.contender.nonce(new_nonce()), history.ousted || history.contender.standby);
     let may_not_start_data = state.may_have_two_primaries() && !state.sharing.consent.allows_new_data();
-    let mut bid = SessionBid {
+    let mut bid = SessionClaim {
         session,
         dataset_id: new_nonce(),
         lost,
@@ -325,7 +325,7 @@ async fn claim_all_shards(
 /// session may do so.
 async fn must_switch_placement(
     state: &RedisState,
-    history: &SessionHistory,
+    history: &LastSessionState,
     connections: &[Connection],
     answers: &[TimedAnswer],
     new: Placement,
@@ -338,9 +338,9 @@ async fn must_switch_placement(
 
 async fn attach_shard(
     shard: &ShardState,
-    history: &SessionHistory,
+    history: &LastSessionState,
     connection: &Connection,
-    bid: &SessionBid,
+    bid: &SessionClaim,
 ) -> Result<TimedAnswer, CallError> {
     let all = [&SCRIPTS.take, &SCRIPTS.prepare, &SCRIPTS.install, &SCRIPTS.heartbeat];
     let info = &connection.info;
@@ -366,7 +366,7 @@ async fn attach_shard(
             replication_may_change: info.replication_may_change,
             lost: bid.lost && !blind,
             yields_to_owner: bid.yields_to_owner,
-            alive_within: if history.contender.standby { TAKEOVER_AFTER } else { ALIVE_WITHIN },
+            alive_within: if history.contender.standby { TAKEOVER_AFTER } else { OWNER_ALIVE_WITHIN },
             ttl: META_TTL,
             grace: bid.grace,
             may_not_start_data: bid.may_not_start_data,

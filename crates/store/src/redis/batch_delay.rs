@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A batch of this many requests waits no longer.
-const ENOUGH: usize = 32;
+const BATCH_SIZE_ENOUGH: usize = 32;
 /// A batch stops waiting once the worker has queued this many requests for all shards together.
 const ARRIVALS_MAX: usize = 192;
 
@@ -44,7 +44,7 @@ impl BatchDelay {
         let before = self.arrivals.count();
         tokio::task::yield_now().await;
         let (began, now) = (self.began.take().unwrap_or(before), self.arrivals.count());
-        let waits = now != before && size() < ENOUGH && now.wrapping_sub(began) < ARRIVALS_MAX;
+        let waits = now != before && size() < BATCH_SIZE_ENOUGH && now.wrapping_sub(began) < ARRIVALS_MAX;
         self.began = waits.then_some(began);
         waits
     }
@@ -70,6 +70,6 @@ mod tests {
     #[tokio::test]
     async fn a_batch_waits_only_for_a_busy_worker_and_not_for_ever() {
         assert_eq!([waits(1, 0).await, waits(1, 3).await, waits(1, 999).await], [0, 3, 19]);
-        assert_eq!(waits(ENOUGH, 999).await, 0);
+        assert_eq!(waits(BATCH_SIZE_ENOUGH, 999).await, 0);
     }
 }

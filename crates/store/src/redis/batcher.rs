@@ -8,7 +8,7 @@
 
 use super::batch_delay::BatchDelay;
 use super::call_timeout::{CallTimeout, Stalls};
-use super::exchange::{self, AnsweredBatch, BatchFailure, MissedAnswer, SessionLane};
+use super::exchange::{self, AnsweredBatch, BatchFailure, MissedAnswer, SessionConnection};
 use super::late;
 use super::placement::Placement;
 use super::state::{ConnectionCell, LiveConnection, ShardState};
@@ -182,7 +182,7 @@ impl PendingCall {
                 }
             };
             if let Some(answer) = MissedAnswer::of(missed) {
-                tokio::spawn(late::refund(SessionLane::new(shard, cell, &live), answer, sent_at));
+                tokio::spawn(late::refund(SessionConnection::new(shard, cell, &live), answer, sent_at));
             }
         }
     }

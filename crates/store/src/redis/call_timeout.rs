@@ -3,9 +3,9 @@
 //! A daemon that gets no CPU sends late and reads late, and a Redis on the same host fares no better. So the
 //! daemon checks several times during a timeout, and restarts the timeout if a check runs late. The timeout
 //! also grows with the stalls of the last seconds, because the next stall may hit only Redis. Together these
-//! add at most [`BUSY_MAX`].
+//! add at most [`DAEMON_STALL_MAX`].
 
-use super::timeouts::BUSY_MAX;
+use super::timeouts::DAEMON_STALL_MAX;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -52,7 +52,7 @@ impl CallTimeout {
         Self {
             timeout,
             listens_since: now,
-            busy_until: now + timeout + BUSY_MAX,
+            busy_until: now + timeout + DAEMON_STALL_MAX,
             next_check: now + timeout / CHECKS,
         }
     }

@@ -27,7 +27,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `COUNT` of each `SCAN`: how many keys Redis looks at in one step.
 const SCAN_KEYS: i64 = 1_000;
 /// After a connection attempt has timed out, the host's other addresses are tried first for this long.
-const SILENT_FOR: Duration = Duration::from_secs(60);
+const SILENT_ADDRESS_AVOIDED_FOR: Duration = Duration::from_secs(60);
 /// How long sent bytes may stay unacknowledged before the kernel closes the connection. Only Linux has
 /// this option. Elsewhere a dead connection is noticed by its calls' timeouts alone.
 #[cfg(target_os = "linux")]
@@ -98,11 +98,11 @@ pub(super) async fn dial(config: &Config) -> Result<(Client, ConnectionTask), Ca
     Err(why)
 }
 
-/// The addresses and ports on which connecting has timed out within [`SILENT_FOR`], and when.
+/// The addresses and ports on which connecting has timed out within [`SILENT_ADDRESS_AVOIDED_FOR`], and when.
 fn silent_addresses() -> MutexGuard<'static, BTreeMap<(IpAddr, u16), Instant>> {
     static SILENT: Mutex<BTreeMap<(IpAddr, u16), Instant>> = Mutex::new(BTreeMap::new());
     let mut silent = SILENT.lock().unwrap_or_else(PoisonError::into_inner);
-    silent.retain(|_, at| at.elapsed() < SILENT_FOR);
+    silent.retain(|_, at| at.elapsed() < SILENT_ADDRESS_AVOIDED_FOR);
     silent
 }
 

@@ -4,7 +4,7 @@
 //! `keeper` watch each shard. When the session ends, it opens another. A *shard* is a single Redis server, or
 //! one of the hash slots that hold the buckets in a Redis Cluster.
 
-use super::attach::{AttachedShard, SessionHistory, attach};
+use super::attach::{AttachedShard, LastSessionState, attach};
 use super::backoff::Backoff;
 use super::connection::Address;
 use super::error::CallError;
@@ -30,7 +30,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Keeps the store attached to Redis, and never returns. `cells` holds the control task's connection to each
 /// shard.
-pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>], history: SessionHistory) {
+pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>], history: LastSessionState) {
     let is_member = !state.sharing.is_replica && !state.is_standalone();
     let control = ControlTask { state, cells, history, backoff: Backoff::new() };
     tokio::select! {
@@ -42,7 +42,7 @@ pub(super) async fn supervise(state: &RedisState, cells: &[Arc<ConnectionCell>],
 struct ControlTask<'a> {
     state: &'a RedisState,
     cells: &'a [Arc<ConnectionCell>],
-    history: SessionHistory,
+    history: LastSessionState,
     backoff: Backoff,
 }
 

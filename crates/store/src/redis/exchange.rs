@@ -12,9 +12,9 @@ use super::error::CallError;
 use super::scripts::{SCRIPTS, run};
 use super::sent::{PackedTakes, SentTakes};
 use super::state::{ConnectionCell, LiveConnection, ShardSession, ShardState};
-use super::timeouts::{ABANDON_AFTER, BUSY_MAX};
+use super::timeouts::{ABANDON_AFTER, DAEMON_STALL_MAX};
 use super::wire::{
-    AnswerCopy, CallOptions, TakeBatch, decode_numbers, decode_take, is_numbered, lacks_own_keys,
+    AnswerCopy, CallOptions, TakeBatch, decode_numbers, decode_take, is_numbered, lacks_legacy_receipt_keys,
     lacks_setrange,
 };
 use super::writers::{AnsweredCall, BusyWriter};
@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long the daemon looks for the copy of a lost answer: half the copy's lifetime in `take_save.lua`.
 /// Later, its absence would prove nothing.
-const RECALL_WITHIN: Duration = Duration::from_secs(12 * 3_600);
+const LOST_ANSWER_LOOKUP_MAX: Duration = Duration::from_secs(12 * 3_600);
 
 /// A batch that Redis has run.
 pub(super) struct AnsweredBatch {
@@ -106,7 +106,7 @@ pub(super) struct LostCall {
 
 /// Gives access to the current connection to one shard, across reconnects, for as long as one session (the
 /// daemon's use of the data) lasts.
-pub(super) struct SessionLane {
+pub(super) struct SessionConnection {
     pub(super) shard: Arc<ShardState>,
     pub(super) cell: Arc<ConnectionCell>,
     session: Session,
@@ -121,7 +121,7 @@ pub(super) async fn take(
 ) -> Result<AnsweredBatch, BatchFailure> {
     let (sent_at, attached) = (quorate_clock::now(), &live.attached);
     // The call leaves only when the connection's task runs, which a busy daemon delays.
-    let time_range = shard.call_range(sent_at, shard.timeout + BUSY_MAX);
+    let time_range = shard.call_range(sent_at, shard.timeout + DAEMON_STALL_MAX);
     let time_range =
         time_range.ok_or_else(|| CallError::Refused("its clock has not been read".to_owned()))?;
     if attached.is_over() {
@@ -135,9 +135,9 @@ pub(super) async fn take(
     let writer = attached.writers.as_ref().map(|writers| writers.begin()).transpose()?;
     let options = CallOptions {
         sequence: writer.as_ref().map(|writer| (&writer.writers.key, writer.sequence)),
-        copy: writer.as_ref().filter(|_| batch.needs_copy()).map(copy_of),
+        copy: writer.as_ref().filter(|_| batch.needs_answer_copy()).map(copy_of),
         lacks_setrange: live.lacks_setrange.load(Relaxed),
-        lacks_own_keys: live.lacks_own_keys.load(Relaxed),
+        lacks_legacy_receipt_keys: live.lacks_legacy_receipt_keys.load(Relaxed),
     };
     let has_copy = options.copy.is_some();
     let (script, call, layout) = batch.into_call(&attached.keys, time_range, options);
@@ -164,7 +164,7 @@ pub(super) async fn take(
             "Redis refuses SETRANGE, so decisions cost it more; add +setrange to the user's rights"
         );
     }
-    live.lacks_own_keys.fetch_or(lacks_own_keys(&answer), Relaxed);
+    live.lacks_legacy_receipt_keys.fetch_or(lacks_legacy_receipt_keys(&answer), Relaxed);
     let writer = writer.filter(|_| is_numbered(&answer));
     let answered = AnsweredBatch::decode(sent, answer)?;
     match writer {
@@ -189,7 +189,7 @@ fn copy_of(writer: &BusyWriter) -> AnswerCopy {
     AnswerCopy::of(writer.writers.id, writer.sequence)
 }
 
-impl SessionLane {
+impl SessionConnection {
     /// Gives access to the shard's connections for as long as the session of this `live` connection lasts.
     pub(super) fn new(shard: &Arc<ShardState>, cell: &Arc<ConnectionCell>, live: &LiveConnection) -> Self {
         Self { shard: Arc::clone(shard), cell: Arc::clone(cell), session: live.attached.session }
@@ -216,8 +216,8 @@ impl SessionLane {
     pub(super) async fn recall(&self, lost: LostCall) -> Result<Option<AnsweredBatch>, CallError> {
         // The call may still be on its way, on the old connection.
         sleep(self.shard.longest_call().to_duration()).await;
-        let found = timeout(RECALL_WITHIN, self.find(lost)).await;
-        found.unwrap_or_else(|_| Err(CallError::no_answer(RECALL_WITHIN)))
+        let found = timeout(LOST_ANSWER_LOOKUP_MAX, self.find(lost)).await;
+        found.unwrap_or_else(|_| Err(CallError::no_answer(LOST_ANSWER_LOOKUP_MAX)))
     }
 
     async fn find(

@@ -21,10 +21,10 @@ use super::error::CallError;
 use super::resending::ResendEncoder;
 use super::scripts::{SCRIPTS, ScriptCall, run, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
-use super::wire::{EnrolStep, HeartbeatAnswer, MetaKey, SessionKeys, decode_enrolment, decode_meta};
+use super::wire::{MembershipStep, HeartbeatAnswer, MetaKey, SessionKeys, decode_membership_answer, decode_meta};
 use super::writers::Writers;
 use crate::Session;
-use crate::resend::{Enrolment, MembershipStatus, Rejoin, RejoinStep, SEQUENCE_TTL, WaitingReplicas};
+use crate::resend::{MembershipAnswer, MembershipStatus, Rejoin, RejoinStep, SEQUENCE_TTL, WaitingReplicas};
 use fred::clients::Client;
 use futures::future::try_join_all;
 use quorate_clock as clock;
@@ -107,7 +107,7 @@ async fn enrol(
 ) -> Result<(), CallError> {
     let (began, mut rejoin) = (Instant::now(), Rejoin::default());
     if writers.last_heartbeat_at().is_some_and(|at| clock::now() > at + SEQUENCE_TTL) {
-        writers.journal().own_calls.require_none();
+        writers.journal().own_calls.require_no_calls();
     }
     loop {
         let reading @ (meta, ..) = &read(shard, connection).await?;
@@ -117,7 +117,7 @@ async fn enrol(
         let is_recorded_server = meta.records_server(&connection.info);
         let mut why = "Redis has restarted or failed over since it last attached";
         if is_recorded_server || meta.is_in_recovery() {
-            let enrolment = call(&connection.client, keys, writers, EnrolStep::Heartbeat).await?;
+            let enrolment = call(&connection.client, keys, writers, MembershipStep::Heartbeat).await?;
             let (term, now) = (enrolment.term, enrolment.time);
             let step = rejoin.next_step(&mut writers.journal(), is_recorded_server, enrolment);
             why = match step {
@@ -149,8 +149,8 @@ async fn deposit(
 ) -> Result<(), CallError> {
     let calls = writers.journal().own_calls.lacking(numbers);
     for deposit in (ResendEncoder { keys, numbers: &writers.key, now }).deposits(writers.id, calls) {
-        let call = keys.enrol((writers.id, term), &[], EnrolStep::Deposit(deposit));
-        decode_enrolment(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)?;
+        let call = keys.enrol((writers.id, term), &[], MembershipStep::Deposit(deposit));
+        decode_membership_answer(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)?;
     }
     Ok(())
 }
@@ -159,9 +159,9 @@ async fn deposit(
 pub(super) async fn send_heartbeat(live: &LiveConnection) -> Result<HeartbeatAnswer, CallError> {
     let writers = live.attached.writers.as_ref().ok_or(CallError::Fenced)?;
     let call =
-        live.attached.keys.enrol((writers.id, writers.term()), &writers.expected(), EnrolStep::Heartbeat);
-    match decode_enrolment(run(&live.client, &SCRIPTS.enrol, call).await?)? {
-        Enrolment { time, full, term, status: MembershipStatus::Admitted } if term == writers.term() => {
+        live.attached.keys.enrol((writers.id, writers.term()), &writers.expected(), MembershipStep::Heartbeat);
+    match decode_membership_answer(run(&live.client, &SCRIPTS.enrol, call).await?)? {
+        MembershipAnswer { time, full, term, status: MembershipStatus::Admitted } if term == writers.term() => {
             writers.note_heartbeat();
             Ok(HeartbeatAnswer { time, full, written_at: time, listed: WaitingReplicas::default() })
         }
@@ -174,10 +174,10 @@ pub(super) async fn call(
     client: &Client,
     keys: &SessionKeys,
     writers: &Writers,
-    step: EnrolStep,
-) -> Result<Enrolment, CallError> {
+    step: MembershipStep,
+) -> Result<MembershipAnswer, CallError> {
     let call = keys.enrol((writers.id, writers.term()), &writers.expected(), step);
-    decode_enrolment(run_in_time(client, &SCRIPTS.enrol, call).await?)
+    decode_membership_answer(run_in_time(client, &SCRIPTS.enrol, call).await?)
 }
 
 /// Sets the bounds on the offset of the shard's clock, once that clock can be trusted. `was_recovered` says

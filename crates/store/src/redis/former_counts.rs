@@ -5,7 +5,7 @@ use super::connection::scan;
 use super::handle::RedisStore;
 use super::scripts::SCRIPTS;
 use super::wire::decode_time;
-use super::writers::write_as_is;
+use super::writers::write_resendable;
 use crate::{KeyCursor, LabelFilter, StoreError};
 use bytes::Bytes;
 use quorate_quota::amount::Micros;
@@ -27,7 +27,7 @@ impl RedisStore {
             found.retain(|(_, value)| value.get(TOTAL_BYTES..).is_some_and(is_erased));
             for (key, _) in found {
                 let call = keys.write_value(lane.time_range()?, key.into(), Bytes::new(), Micros::ZERO);
-                let deleted = write_as_is(&live, &SCRIPTS.set_value, call, decode_time);
+                let deleted = write_resendable(&live, &SCRIPTS.set_value, call, decode_time);
                 lane.await_call(&live, StoreCall::Usage, deleted).await?;
             }
             cursor = from.next(at, lanes.len());

@@ -4,7 +4,7 @@
 //! the same Redis. A *standby* is a daemon that takes the region over if the member fails. A daemon is
 //! *attached* while it has a *session*: the use of the data in Redis. The *control task* keeps it attached.
 
-use super::attach::SessionHistory;
+use super::attach::LastSessionState;
 use super::batch_delay::{Arrivals, BatchDelay};
 use super::config::{RedisConfig, RedisConfigError};
 use super::deployment::Deployment;
@@ -87,7 +87,7 @@ impl RedisStore {
             (state.server_record, state.stop_note) = (ServerRecord::open(data_dir), stop_note);
             succession::read_note(&state);
         }
-        Ok(Self::run(state, SessionHistory::new(Contender { node, standby: false }, Vec::new())))
+        Ok(Self::run(state, LastSessionState::new(Contender { node, standby: false }, Vec::new())))
     }
 
     /// Checks whether the ownership check would refuse a member on this data `folder`, and changes nothing.
@@ -111,7 +111,7 @@ impl RedisStore {
         seen: OwnerObservation,
     ) -> Result<Self, RedisConfigError> {
         let sharing = StoreSharing { is_standby: true, ..StoreSharing::expecting(OtherDaemons::Replicas) };
-        Self::start(config, sharing, SessionHistory::new(Contender { node, standby: true }, seen.run_ids))
+        Self::start(config, sharing, LastSessionState::new(Contender { node, standby: true }, seen.run_ids))
     }
 
     /// Like [`Self::connect`], with the same errors, for a replica.
@@ -119,7 +119,7 @@ impl RedisStore {
         Self::start(
             config,
             StoreSharing { is_replica: true, ..StoreSharing::default() },
-            SessionHistory::default(),
+            LastSessionState::default(),
         )
     }
 
@@ -161,14 +161,14 @@ impl RedisStore {
     fn start(
         config: &RedisConfig,
         sharing: StoreSharing,
-        history: SessionHistory,
+        history: LastSessionState,
     ) -> Result<Self, RedisConfigError> {
         let mut state = Self::configure(config)?;
         state.sharing = sharing;
         Ok(Self::run(state, history))
     }
 
-    fn run(state: RedisState, history: SessionHistory) -> Self {
+    fn run(state: RedisState, history: LastSessionState) -> Self {
         let (store, batchers) = Self::from_state(Arc::new(state));
         let state = store.shards.state.clone();
         let cells: Vec<Arc<ConnectionCell>> =
@@ -217,7 +217,7 @@ impl RedisStore {
                 cell: cell.clone(),
                 jobs,
                 only_in: None,
-                only_placed: None,
+                required_placement: None,
                 arrivals,
             });
             batchers.push(async move { batcher::run_batcher(&shard, &cell, queue, batch_delay).await });
@@ -439,7 +439,7 @@ impl Store for RedisStore {
         self.dataset()?.emptied_at()
     }
 
-    fn last_answers(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
+    fn last_usage_totals(&self, dataset_id: u64, span: Micros) -> Option<Answers> {
         let [lane] = &*self.shards.lanes else { return None };
         let writers = lane.shard.writers_of(dataset_id)?;
         Some(writers.journal().own_calls.answers(dataset_id, span))

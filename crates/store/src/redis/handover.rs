@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u8 = 1;
 /// The largest uncompressed size of a handover, twice what a daemon's remembered calls may take. A larger one
 /// is damaged.
-const UNPACKED_MAX: usize = 320 << 20;
+const HANDOVER_BYTES_MAX: usize = 320 << 20;
 /// Once a heartbeat has read this many bytes of handovers, it leaves the others to the next heartbeat.
 const COLLECTED_MAX: usize = 16 << 20;
 
@@ -107,7 +107,7 @@ impl Handover {
     /// Decodes a handover. `None` if the bytes are damaged, or of a later format.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (size, compressed) = lz4_flex::block::uncompressed_size(bytes.strip_prefix(&[FORMAT])?).ok()?;
-        let bytes = lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= UNPACKED_MAX)?);
+        let bytes = lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= HANDOVER_BYTES_MAX)?);
         let StoredHandover { dataset_id, stopped, scripts, journal } =
             postcard::from_bytes(&bytes.ok()?).ok()?;
         let scripts = Vec::from_iter(scripts.into_iter().map(Script::from_lua));

@@ -152,12 +152,12 @@ impl<'a> Heartbeats<'a> {
             Err(error) => return Err(error),
         };
         if was_moving && !state.is_standalone() {
-            return Err(state.declare_lost(migration::BROKEN_OFF));
+            return Err(state.declare_lost(migration::MIGRATION_BROKEN_OFF));
         }
         if writes {
             *lock(&state.sharing.heartbeat_stored_at) = Some(began);
         }
-        self.live.attached.record_mark(answer.full);
+        self.live.attached.note_dataset_full(answer.full);
         state.observe_rtt((received - sent).to_duration());
         follow_clock(shard, (sent, received, answer.time))?;
         // Just after Redis has been frozen, replicas look silent until their next heartbeat.

@@ -9,9 +9,9 @@ use super::error::CallError;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
-use super::wire::{FoundTraces, SessionKeys, decode_recorded, decode_traces};
+use super::wire::{FoundTraces, SessionKeys, decode_record_write, decode_traces};
 use crate::installation::{
-    CheckProgress, Folder, InstallationBasis, InstallationCheck, InstallationConflict, InstallationRefusal,
+    CheckProgress, Folder, RedisUseBasis, InstallationCheck, InstallationConflict, InstallationRefusal,
     Origin, Phase, Traces,
 };
 use bytes::Bytes;
@@ -64,7 +64,7 @@ pub(super) async fn await_permission(
     if discards_data
         && matches!(
             basis,
-            InstallationBasis::Own | InstallationBasis::Unrecorded | InstallationBasis::Successor
+            RedisUseBasis::Own | RedisUseBasis::Unrecorded | RedisUseBasis::Successor
         )
     {
         quorate_logging::warn!(
@@ -74,8 +74,8 @@ pub(super) async fn await_permission(
     state.lost.fetch_or(discards_data, Ordering::SeqCst);
     // The member's own record is rewritten later, under its session. A standby daemon may still own the
     // buckets now.
-    if basis != InstallationBasis::Own {
-        decode_recorded(call(client, shard.prefix.replace_record(&found, &record)).await?)?;
+    if basis != RedisUseBasis::Own {
+        decode_record_write(call(client, shard.prefix.replace_record(&found, &record)).await?)?;
     }
     check.confirm(basis, found.traces.record, record);
     Ok(())
@@ -87,7 +87,7 @@ async fn record_gap(shard: &ShardState, client: &Client, found: &FoundTraces) {
     let Some(mut record) = found.traces.record.clone() else { return };
     record.condition.has_unlogged_gap = true;
     if let Err(error) =
-        call(client, shard.prefix.replace_record(found, &record)).await.and_then(decode_recorded)
+        call(client, shard.prefix.replace_record(found, &record)).await.and_then(decode_record_write)
     {
         quorate_logging::warn!(fault = %error, "the usage that this daemon has admitted is lost, and no row will say so");
     }
@@ -119,7 +119,7 @@ async fn judge(
     folder: &Folder,
     connections: &[Connection],
     on_wait: impl Fn(),
-) -> Result<(FoundTraces, Result<InstallationBasis, InstallationRefusal>), CallError> {
+) -> Result<(FoundTraces, Result<RedisUseBasis, InstallationRefusal>), CallError> {
     let (shard, client) = first_shard(state, connections)?;
     let read = || async { decode_traces(call(client, shard.prefix.read_traces()).await?) };
     let mut found = read().await?;
@@ -196,7 +196,7 @@ pub(super) async fn keep_record_current(
         let time = clock::now() + shard.offset().map_or(live.attached.clock_offset, |(low, _)| low);
         let record = check.next_record(*conditions.borrow_and_update(), live.attached.session.nonce, time);
         // The next heartbeat finds out what a failure means for the session.
-        match call(&live.client, shard.prefix.renew_record(&record)).await.and_then(decode_recorded) {
+        match call(&live.client, shard.prefix.renew_record(&record)).await.and_then(decode_record_write) {
             Ok(()) => {
                 check.note_written(&record);
                 let _ = timeout(RENEW_INTERVAL, conditions.changed()).await;

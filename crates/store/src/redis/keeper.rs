@@ -35,7 +35,7 @@ pub(super) struct ShardSupervisor<'a> {
     located: watch::Receiver<Vec<Address>>,
     /// The shard's former server is known to have stopped serving: it has said that it is no primary, or the
     /// member has fenced it.
-    has_former_stopped: bool,
+    has_former_server_stopped: bool,
 }
 
 impl<'a> ShardSupervisor<'a> {
@@ -44,7 +44,7 @@ impl<'a> ShardSupervisor<'a> {
         cells: &'a [Arc<ConnectionCell>],
         located: watch::Receiver<Vec<Address>>,
     ) -> Self {
-        Self { state, index, cells, located, has_former_stopped: false }
+        Self { state, index, cells, located, has_former_server_stopped: false }
     }
 
     /// Supervises the shard, and returns why the session has ended. A stopping daemon waits for all holders
@@ -136,11 +136,11 @@ impl<'a> ShardSupervisor<'a> {
             None => stop::last_call(state, shard, &live).await.err()?,
         };
         self.cells[index].live.store(None);
-        self.has_former_stopped = matches!(why, CallError::NotPrimary(_));
+        self.has_former_server_stopped = matches!(why, CallError::NotPrimary(_));
         let is_member = !state.sharing.is_replica && !state.sharing.is_standby;
         if let Some(writers) = attached.writers.as_ref().filter(|_| why == CallError::Replaced && is_member) {
             shard.leave();
-            self.has_former_stopped =
+            self.has_former_server_stopped =
                 RedisRecovery::new((state, index), (attached, writers), connection).stop_server().await;
         }
         Some(why)
@@ -202,7 +202,7 @@ impl<'a> ShardSupervisor<'a> {
             None => attach::rejoin_shared(shard, &connection).await?,
             Some(_) if state.sharing.is_replica => follow::rejoin(shard, &connection, &attached).await?,
             Some(writers) if former.is_over() => {
-                let is_sole_primary = self.has_former_stopped || info.run_id == former.server.run_id;
+                let is_sole_primary = self.has_former_server_stopped || info.run_id == former.server.run_id;
                 let has_moved = shard.migration().is_some()
                     || info.is_cluster_node
                         && *address != former.address
@@ -247,7 +247,7 @@ impl<'a> ShardSupervisor<'a> {
             let live = LiveConnection::new(connection.client.clone(), Arc::clone(attached));
             let renewed = timeout(ABANDON_AFTER, renew_on(shard, &live, None)).await;
             renewed.map_err(|_| CallError::no_answer(ABANDON_AFTER))??;
-            writers.journal().own_calls.require_all();
+            writers.journal().own_calls.require_all_calls();
         }
         call.close(resent).await
     }

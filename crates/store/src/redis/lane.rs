@@ -10,9 +10,9 @@ use super::error::CallError;
 use super::placement::Placement;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::state::{ConnectionCell, LiveConnection, ShardState};
-use super::timeouts::{BUSY_MAX, META_TTL};
+use super::timeouts::{DAEMON_STALL_MAX, META_TTL};
 use super::wire::{self, DatasetMark};
-use super::writers::{AnsweredCall, write, write_as_is};
+use super::writers::{AnsweredCall, write, write_resendable};
 use super::{batcher, call_timeout};
 use crate::resend::{Effect, PrepareAgain};
 use crate::{
@@ -44,7 +44,7 @@ pub(super) struct Lane {
     /// If set, calls that bypass the queue fail under any other session.
     pub(super) only_in: Option<Session>,
     /// If set, calls that bypass the queue fail under any other placement.
-    pub(super) only_placed: Option<Placement>,
+    pub(super) required_placement: Option<Placement>,
     /// The count of queued requests, shared by all lanes of the handle.
     pub(super) arrivals: Arrivals,
 }
@@ -54,13 +54,13 @@ impl Lane {
     pub(super) fn live(&self) -> Result<Arc<LiveConnection>, StoreError> {
         let live = self.cell.live.load_full().ok_or(StoreError::Unavailable)?;
         let is_allowed = self.only_in.is_none_or(|session| session == live.attached.session)
-            && self.only_placed.is_none_or(|placement| placement == live.attached.keys.placement);
+            && self.required_placement.is_none_or(|placement| placement == live.attached.keys.placement);
         if is_allowed { Ok(live) } else { Err(StoreError::Fenced) }
     }
 
     /// A copy of the lane whose direct calls fail unless the data has this `placement`.
     pub(super) fn placed(&self, placement: Placement) -> Self {
-        Self { only_placed: Some(placement), ..self.clone() }
+        Self { required_placement: Some(placement), ..self.clone() }
     }
 
     /// The current connection, like [`Self::live`]. If a session has just begun, waits for the worker's first
@@ -84,7 +84,7 @@ impl Lane {
         let call = live.attached.keys.heartbeat(META_TTL, Micros::ZERO, mark, None);
         let marked =
             write(&live, &SCRIPTS.heartbeat, call, |answer| Ok((wire::decode_heartbeat(answer)?, None)));
-        live.attached.record_mark(self.await_call(&live, StoreCall::Heartbeat, marked).await?.full);
+        live.attached.note_dataset_full(self.await_call(&live, StoreCall::Heartbeat, marked).await?.full);
         Ok(())
     }
 
@@ -176,7 +176,7 @@ impl Lane {
             return Err(StoreError::Unavailable);
         }
         let live = self.live()?;
-        let time_range = self.shard.call_range(quorate_clock::now(), self.shard.timeout + BUSY_MAX);
+        let time_range = self.shard.call_range(quorate_clock::now(), self.shard.timeout + DAEMON_STALL_MAX);
         let call = live.attached.keys.contains(time_range.ok_or(StoreError::Unavailable)?, buckets);
         let decode = |answer| wire::decode_contains(answer, buckets.len());
         let answer = self.call(&SCRIPTS.contains, &live, StoreCall::Known, call, decode);
@@ -198,7 +198,7 @@ impl Lane {
         let live = self.live()?;
         let from = from.on(live.attached.generation);
         let call = live.attached.keys.find_usage(self.time_range()?, from.at);
-        let found = self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::usage::decode_found);
+        let found = self.call(&SCRIPTS.report, &live, StoreCall::Usage, call, wire::usage::decode_usage_scan);
         let Some((at, dropped_until, buckets)) = found.await? else { return Ok(CountPage::Refused) };
         let counts = self.read_counts(&live, &buckets).await?;
         Ok(CountPage::Found { counts, next: from.next(at, shards), dropped_until })
@@ -239,7 +239,7 @@ impl Lane {
                         // An erasure is remembered for resending, so that no failover brings the counts back.
                         // The next report sets any other status again.
                         CountStatus::Erased => {
-                            write_as_is(live, &SCRIPTS.report, call, wire::decode_time).await.map(drop)
+                            write_resendable(live, &SCRIPTS.report, call, wire::decode_time).await.map(drop)
                         }
                         _ => wire::AnswerReader::open(run(&live.client, &SCRIPTS.report, call).await?)
                             .map(drop),
@@ -264,8 +264,8 @@ impl Lane {
         }
         let mut first = None;
         let mut all = Vec::with_capacity(prepares.len());
-        for prepares in chunks(&prepares, Prepare::is_of_permits) {
-            let are_permits = prepares.iter().any(Prepare::is_of_permits);
+        for prepares in chunks(&prepares, Prepare::is_concurrency_limit) {
+            let are_permits = prepares.iter().any(Prepare::is_concurrency_limit);
             let decode = |answer| {
                 let decode = if are_permits { wire::decode_prepare_permits } else { wire::decode_prepare };
                 let (now, prepared) = decode(answer, prepares.len())?;
@@ -297,7 +297,7 @@ impl Lane {
                 false => (&SCRIPTS.install, keys.install(time_range, installs)),
             };
             all.extend(
-                self.await_call(&live, StoreCall::Install, write_as_is(&live, script, call, decode)).await?,
+                self.await_call(&live, StoreCall::Install, write_resendable(&live, script, call, decode)).await?,
             );
         }
         Ok(all)
@@ -314,7 +314,7 @@ pub(super) async fn renew_on(
         shard.call_range(quorate_clock::now(), shard.background_timeout()).zip(shard.clock_checkpoint());
     let is_lost = || shard.lost.load(Ordering::SeqCst);
     let call = live.attached.keys.renew(clock.filter(|_| !is_lost()).ok_or(CallError::Fenced)?, liveness);
-    let now = write_as_is(live, &SCRIPTS.renew, call, wire::decode_time).await?;
+    let now = write_resendable(live, &SCRIPTS.renew, call, wire::decode_time).await?;
     // Another call may have found a loss of data meanwhile.
     if is_lost() { Err(CallError::Fenced) } else { Ok(now) }
 }

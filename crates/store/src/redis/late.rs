@@ -6,17 +6,17 @@
 
 use super::backoff::Backoff;
 use super::error::CallError;
-use super::exchange::{self, BatchFailure, MissedAnswer, SessionLane};
+use super::exchange::{self, BatchFailure, MissedAnswer, SessionConnection};
 use super::split::{is_refund_or_release, undo};
 use super::wire::TakeBatch;
-use crate::{Charge, ChargeOutcome, IfLate, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
+use crate::{Charge, ChargeOutcome, LateAnswerRule, ReceiptAction, ReceiptOutcome, ReceiptStep, Take, Taken};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::counted::CountAction;
 use tokio::time::Instant;
 
 /// Refunds a call whose requests got an error before its answer was known. Gives up if the data has been lost
 /// or taken over since.
-pub(super) async fn refund(lane: SessionLane, answer: MissedAnswer, sent_at: Instant) {
+pub(super) async fn refund(lane: SessionConnection, answer: MissedAnswer, sent_at: Instant) {
     let refunded = async {
         let answered = match answer {
             MissedAnswer::Late(answered) => Some(answered),
@@ -32,7 +32,7 @@ pub(super) async fn refund(lane: SessionLane, answer: MissedAnswer, sent_at: Ins
 
 /// Refunds these requests in batches, and retries a batch for as long as it is known not to have run.
 pub(super) async fn refund_all(
-    lane: &SessionLane,
+    lane: &SessionConnection,
     mut rest: &[(&Take, &Taken)],
     sent_at: Instant,
 ) -> Result<(), CallError> {
@@ -117,16 +117,16 @@ pub(super) fn is_refundable(take: &Take) -> bool {
     let has_unconditional = take.charges.iter().any(Charge::is_unconditional)
         || take.usage.iter().any(|usage| usage.is_unconditional);
     match (take.if_late, take.receipt.as_deref()) {
-        (IfLate::Stands, _) => false,
+        (LateAnswerRule::Stands, _) => false,
         (_, None) => true,
         (_, Some(step)) if step.action != ReceiptAction::Issue || has_refund => false,
-        (if_late, Some(_)) => if_late == IfLate::RefundAll || !has_unconditional,
+        (if_late, Some(_)) => if_late == LateAnswerRule::RefundAll || !has_unconditional,
     }
 }
 
 /// Reverses the charges and the usage that [`Take::if_late`] names, as far as they were taken.
 fn reversal(take: &Take, taken: &Taken) -> Take {
-    let is_whole = take.if_late == IfLate::RefundAll;
+    let is_whole = take.if_late == LateAnswerRule::RefundAll;
     let (mut take, mut taken) = (take.clone(), taken.clone());
     let is_allowed = taken.allowed;
     let is_due = |is_unconditional, fits| if is_unconditional { is_whole } else { is_allowed && fits };
@@ -156,7 +156,7 @@ mod tests {
     use quorate_quota::counted::{Allowance, CountKind, CountOutcome};
 
     /// The refund of 10 tokens that left a bucket of 100 at `level`, which has refilled 4 since.
-    fn refunded(if_late: IfLate, debt_max: Option<Tokens>, allowed: bool, level: i64) -> Option<i64> {
+    fn refunded(if_late: LateAnswerRule, debt_max: Option<Tokens>, allowed: bool, level: i64) -> Option<i64> {
         let (rate, cap, cost) = (Rate::per_second(4), Tokens::whole(100), Tokens::whole(10));
         let (shape, debt) =
             (ReserveShape::refilling(rate, cap), DebtRule { debt_max, ..DebtRule::default() });
@@ -194,7 +194,7 @@ mod tests {
             enforce: true,
             debt,
         };
-        let take = Take { if_late: IfLate::RefundFitting, ..Take::of([Charge::Bucket(charge)]) };
+        let take = Take { if_late: LateAnswerRule::RefundFitting, ..Take::of([Charge::Bucket(charge)]) };
         let outcome = ChargeOutcome::Bucket(TakenCharge { fits: true, cap, ..Default::default() });
         let taken = Taken { allowed: true, outcomes: vec![outcome], ..Taken::default() };
         let refunded = |seconds| {
@@ -216,7 +216,7 @@ mod tests {
             enforce: true,
             debt_max: None,
         };
-        let take = Take { if_late: IfLate::RefundFitting, ..Take::of([Charge::Count(charge)]) };
+        let take = Take { if_late: LateAnswerRule::RefundFitting, ..Take::of([Charge::Count(charge)]) };
         let outcome = ChargeOutcome::Count(CountOutcome { fits: true, ..CountOutcome::default() });
         let taken = Taken { allowed: true, outcomes: vec![outcome], ..Taken::default() };
         let is_refunded = |seconds| refund_of(&take, &taken, Micros::seconds(seconds)).is_some();
@@ -225,11 +225,11 @@ mod tests {
 
     #[test]
     fn only_tokens_that_the_bucket_still_lacks_are_refunded() {
-        assert_eq!(refunded(IfLate::RefundFitting, None, true, 50), Some(10));
-        assert_eq!(refunded(IfLate::RefundFitting, None, true, 90), Some(6));
-        assert_eq!(refunded(IfLate::RefundFitting, None, false, 50), None);
-        assert_eq!(refunded(IfLate::Stands, None, true, 50), None);
-        assert_eq!(refunded(IfLate::RefundFitting, Some(Tokens::ZERO), true, 50), None);
-        assert_eq!(refunded(IfLate::RefundAll, Some(Tokens::ZERO), false, 50), Some(10));
+        assert_eq!(refunded(LateAnswerRule::RefundFitting, None, true, 50), Some(10));
+        assert_eq!(refunded(LateAnswerRule::RefundFitting, None, true, 90), Some(6));
+        assert_eq!(refunded(LateAnswerRule::RefundFitting, None, false, 50), None);
+        assert_eq!(refunded(LateAnswerRule::Stands, None, true, 50), None);
+        assert_eq!(refunded(LateAnswerRule::RefundFitting, Some(Tokens::ZERO), true, 50), None);
+        assert_eq!(refunded(LateAnswerRule::RefundAll, Some(Tokens::ZERO), false, 50), Some(10));
     }
 }

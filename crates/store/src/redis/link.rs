@@ -12,10 +12,10 @@ use super::lane::Lane;
 use super::scripts::{SCRIPTS, ScriptCall, run};
 use super::timeouts::{ABANDON_AFTER, META_TTL};
 use super::wire::{KeyPrefix, SessionKeys, decode_publication, decode_time};
-use super::writers::write_as_is;
+use super::writers::write_resendable;
 use crate::Consent;
 use crate::link::{
-    ABSENT_MAX, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink, SIGNED_OFF,
+    ABSENT_REPLICAS_MAX, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink, REPLICA_STOPPED_CLEANLY,
     SharedClock,
 };
 use crate::{Session, StoreError};
@@ -44,7 +44,7 @@ impl RedisStore {
     }
 
     /// The index of the shard that holds the editions, bulletins and mailboxes, and the connection to it.
-    fn link_lane(&self) -> Result<(usize, &Lane), StoreError> {
+    fn publication_lane(&self) -> Result<(usize, &Lane), StoreError> {
         self.shards.present().next().ok_or(StoreError::Unavailable)
     }
 
@@ -68,7 +68,7 @@ impl RedisStore {
         }
         let keys = &live.attached.keys;
         let call = keys.write_value(lane.time_range()?, key(keys, &lane.shard.prefix), content, ttl);
-        within(CALL_TIMEOUT, write_as_is(&live, &SCRIPTS.set_value, call, decode_time)).await.map(drop)
+        within(CALL_TIMEOUT, write_resendable(&live, &SCRIPTS.set_value, call, decode_time)).await.map(drop)
     }
 
     async fn publish_on(
@@ -86,7 +86,7 @@ impl RedisStore {
             .filter(|_| self.shards.state.may_have_two_primaries())
             .map_or(Micros::MAX, |p| p.lasts);
         let call = live.attached.keys.publish((&lane.shard.prefix, is_link), clock, publication, lasts);
-        within(CALL_TIMEOUT, write_as_is(&live, &SCRIPTS.publish, call, decode_time)).await.map(drop)
+        within(CALL_TIMEOUT, write_resendable(&live, &SCRIPTS.publish, call, decode_time)).await.map(drop)
     }
 
     /// See [`RegionStore::consent`](crate::RegionStore::consent).
@@ -111,7 +111,7 @@ impl ReplicaLink for RedisStore {
     }
 
     async fn read_publication(&self) -> Result<LastPublication, StoreError> {
-        let (index, lane) = self.link_lane()?;
+        let (index, lane) = self.publication_lane()?;
         let live = lane.live()?;
         let call = live.attached.keys.read_publication(&lane.shard.prefix, lane.time_range()?);
         let read = async { decode_publication(run(&live.client, &SCRIPTS.read_publication, call).await?) };
@@ -126,7 +126,7 @@ impl ReplicaLink for RedisStore {
     }
 
     async fn read_edition(&self) -> Result<Bytes, StoreError> {
-        let (_, lane) = self.link_lane()?;
+        let (_, lane) = self.publication_lane()?;
         get_on(lane, lane.shard.prefix.edition()).await
     }
 
@@ -161,11 +161,11 @@ impl ReplicaLink for RedisStore {
         self.get(self.first_lane()?.shard.prefix.customers_part(part)).await
     }
 
-    async fn write_opened(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {
+    async fn write_opened_account(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {
         self.write_value(None, |keys, _| keys.opened(&bucket), opened, ttl).await
     }
 
-    async fn read_opened(&self, bucket: BucketId) -> Result<Bytes, StoreError> {
+    async fn read_opened_account(&self, bucket: BucketId) -> Result<Bytes, StoreError> {
         let lane = self.first_lane()?;
         // This is on the decision path.
         if lane.cell.overdue.load(Ordering::Relaxed) {
@@ -176,20 +176,20 @@ impl ReplicaLink for RedisStore {
     }
 
     async fn send(&self, to: Mailbox, message: Bytes) -> Result<(), StoreError> {
-        let live = self.link_lane()?.1.live()?;
+        let live = self.publication_lane()?.1.live()?;
         let call = ScriptCall { keys: vec![live.attached.keys.mailbox(to)], args: vec![message] };
         within(CALL_TIMEOUT, run(&live.client, &SCRIPTS.send, call)).await.map(drop)
     }
 
-    async fn note_unbilled(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
+    async fn update_unbilled_list(&self, replica: u64, at: Option<Micros>) -> Result<(), StoreError> {
         let lane = self.first_lane()?;
         let live = lane.live()?;
         let (unbilled, replica) = (live.attached.keys.unbilled(), replica.to_string());
-        let Some(at) = at.filter(|at| *at != SIGNED_OFF) else {
+        let Some(at) = at.filter(|at| *at != REPLICA_STOPPED_CLEANLY) else {
             let mut call =
                 live.attached.keys.call_on_keys(lane.time_range()?, vec![unbilled], replica.into());
             call.args.extend(at.map(|at| at.0.to_string().into()));
-            let removed = write_as_is(&live, &SCRIPTS.unbilled_remove, call, decode_time);
+            let removed = write_resendable(&live, &SCRIPTS.unbilled_remove, call, decode_time);
             return within(CALL_TIMEOUT, removed).await.map(drop);
         };
         let call = ScriptCall { keys: vec![unbilled], args: vec![replica.into(), at.0.to_string().into()] };
@@ -199,7 +199,7 @@ impl ReplicaLink for RedisStore {
     async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {
         let live = self.first_lane()?.live()?;
         let mut arguments = vec![name(live.attached.keys.unbilled()), "-inf".into(), time.0.into()];
-        arguments.extend(["WITHSCORES", "LIMIT", "0", &ABSENT_MAX.to_string()].map(Value::from));
+        arguments.extend(["WITHSCORES", "LIMIT", "0", &ABSENT_REPLICAS_MAX.to_string()].map(Value::from));
         let listed: Vec<String> =
             within(CALL_TIMEOUT, send_command(&live.client, "ZRANGEBYSCORE", arguments)).await?;
         #[expect(clippy::cast_possible_truncation, reason = "the scores are integers below 2^53")]
@@ -208,7 +208,7 @@ impl ReplicaLink for RedisStore {
     }
 
     async fn receive(&self, mailbox: Mailbox) -> Result<Vec<Bytes>, StoreError> {
-        let (index, Lane { shard, .. }) = self.link_lane()?;
+        let (index, Lane { shard, .. }) = self.publication_lane()?;
         let mut sessions = shard.attached.subscribe();
         let attached = sessions.borrow_and_update().clone().filter(|attached| !attached.is_over());
         let attached = attached.ok_or(StoreError::Unavailable)?;
@@ -224,7 +224,7 @@ impl ReplicaLink for RedisStore {
         let popped =
             pop(&connection.client, name(attached.keys.mailbox(mailbox)), mailbox == Mailbox::Member);
         let moved = async {
-            while self.link_lane().is_ok_and(|(now, _)| now == index) {
+            while self.publication_lane().is_ok_and(|(now, _)| now == index) {
                 sleep(MOVE_CHECK_INTERVAL).await;
             }
         };

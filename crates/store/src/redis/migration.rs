@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The reason for data loss if a slot's migration has ended on its source.
-pub(super) const BROKEN_OFF: &str = "the move of a slot has broken off, and may have taken keys with it";
+pub(super) const MIGRATION_BROKEN_OFF: &str = "the move of a slot has broken off, and may have taken keys with it";
 const TARGET_REPLACED: &str = "a slot's new master has restarted or was replaced while its keys were moving";
 /// Redis counts its uptime in whole seconds.
 const UPTIME_ERROR: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ impl Migration {
     /// Why the slot may lack keys on the `server` that has it now. `None` if it has all.
     pub(super) fn why_incomplete(&self, server: &ServerInfo, address: &Address) -> Option<&'static str> {
         if server.descends_from(&self.source) {
-            return Some(BROKEN_OFF);
+            return Some(MIGRATION_BROKEN_OFF);
         }
         let has_restarted = server.uptime.is_some_and(|up| up < self.noticed_at.elapsed() + UPTIME_ERROR);
         let is_another = matches!((&self.target, address), (Some((host, port)), Address::Tcp(own_host, own_port))
@@ -75,6 +75,6 @@ mod tests {
         assert_eq!(why_incomplete('b', 11, 7001), None);
         assert_eq!(why_incomplete('b', 10, 7001), Some(TARGET_REPLACED));
         assert_eq!(why_incomplete('c', 900, 7002), Some(TARGET_REPLACED));
-        assert_eq!(why_incomplete('a', 910, 7000), Some(BROKEN_OFF));
+        assert_eq!(why_incomplete('a', 910, 7000), Some(MIGRATION_BROKEN_OFF));
     }
 }

@@ -74,7 +74,7 @@ impl OwnerWatch {
         let common = owners.into_iter().reduce(|a, b| {
             a.zip(b).filter(|(a, b)| a.dataset_id == b.dataset_id).map(|(a, b)| SessionOwner {
                 silent_for: a.silent_for.min(b.silent_for),
-                unattended_for: a.unattended_for.min(b.unattended_for),
+                replica_gate_open_for: a.replica_gate_open_for.min(b.replica_gate_open_for),
                 ..a
             })
         });
@@ -100,7 +100,7 @@ async fn read_owner(
     let owner = SessionOwner {
         dataset_id: meta.dataset_id,
         silent_for: meta.time - meta.written_at,
-        unattended_for: meta.gate.map(|gate| gate.until - meta.time),
+        replica_gate_open_for: meta.gate.map(|gate| gate.until - meta.time),
     };
     let is_alive = (Micros::ZERO..TAKEOVER_AFTER).contains(&owner.silent_for);
     // These are the checks by which a new session decides whether to keep the data.

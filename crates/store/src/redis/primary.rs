@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// How often a member asks each Sentinel while its primary is silent or gone, since the whole region waits.
 const EAGER_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a member keeps polling at `EAGER_INTERVAL`: twice Sentinel's default time to suspect a primary.
-const EAGER_FOR: Duration = Duration::from_secs(60);
+const FAST_POLLING_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct PrimaryWatch {
@@ -38,7 +38,7 @@ impl PrimaryWatch {
 
     pub(super) async fn run(&self, deployment: &Deployment, is_member: bool) -> Infallible {
         let interval = || {
-            let is_eager = is_member && self.in_doubt_since().is_some_and(|at| at.elapsed() < EAGER_FOR);
+            let is_eager = is_member && self.in_doubt_since().is_some_and(|at| at.elapsed() < FAST_POLLING_FOR);
             if is_eager { EAGER_INTERVAL } else { INTERVAL }
         };
         let mut verdicts = deployment.poll_sentinels(&interval);

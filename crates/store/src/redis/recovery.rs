@@ -19,7 +19,7 @@ use super::timeouts::BACKGROUND_TIMEOUT;
 use super::wire::{RecoveryCall, decode_deposits, decode_open, decode_term};
 use super::writers::{AnsweredCall, Writers};
 use crate::TAKEOVER_AFTER;
-use crate::resend::{Deposit, LossReason, Recovery, RecoveryOpened, RecoveryStep, Remembered};
+use crate::resend::{Deposit, LossReason, Recovery, RecoveryOpenAnswer, RecoveryStep, Remembered};
 use bytes::Bytes;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
@@ -115,7 +115,7 @@ impl<'a> RedisRecovery<'a> {
         Ok(())
     }
 
-    async fn open(&self) -> Result<RecoveryOpened, CallError> {
+    async fn open(&self) -> Result<RecoveryOpenAnswer, CallError> {
         let sent = clock::now();
         let answer = self.step(RecoveryCall::Open).await?;
         let opened = decode_open(answer, self.writers.journal().stopped()).map_err(|error| match error {

@@ -9,7 +9,7 @@ use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
 use super::sent::UnpackedTakes;
 use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, resent_range};
 use super::writers::AnsweredCall;
-use crate::resend::{AfterDeposit, Deposit, Effect, Remembered, takes_again};
+use crate::resend::{RemainingCalls, Deposit, Effect, Remembered, takes_for_resending};
 use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::Key;
@@ -50,7 +50,7 @@ impl ResendEncoder<'_> {
                 return Some((script, call.clone().renumbered(range, sequence)?));
             }
             AnsweredCall::Prepares(prepares) => {
-                let are_permits = prepares.iter().any(|again| again.prepare.is_of_permits());
+                let are_permits = prepares.iter().any(|again| again.prepare.is_concurrency_limit());
                 (SCRIPTS.of_prepares(are_permits), self.keys.prepare_again(range, prepares))
             }
             AnsweredCall::Script(script, call) => (*script, call.clone().within(range)),
@@ -64,7 +64,7 @@ impl ResendEncoder<'_> {
         remembered: &Remembered<AnsweredCall>,
         takes: &UnpackedTakes,
     ) -> Option<(&'static Script, ScriptCall)> {
-        let again = takes_again(takes.requests(), self.now - remembered.at);
+        let again = takes_for_resending(takes.requests(), self.now - remembered.at);
         let is_counted =
             again.iter().flat_map(|take| &take.charges).any(|charge| charge.as_bucket().is_none());
         let mut batch = if is_counted { TakeBatch::counted() } else { TakeBatch::default() };
@@ -91,18 +91,18 @@ impl ResendEncoder<'_> {
             Some(((one.at, one.sequence.number), PackedCall::new(script, call)))
         };
         let Some(packed) = calls.and_then(|calls| calls.iter().map(pack).collect::<Option<Vec<_>>>()) else {
-            return vec![empty_deposit(replica, AfterDeposit::Forgotten)];
+            return vec![empty_deposit(replica, RemainingCalls::Forgotten)];
         };
         let (mut deposits, mut calls, mut bytes) = (Vec::new(), Vec::new(), 0);
         for one in packed {
             bytes += one.1.keys.iter().chain(&one.1.args).map(|part| part.0.len()).sum::<usize>();
             calls.push(one);
             if bytes >= DEPOSIT_BYTES {
-                deposits.push(PackedDeposit { replica, rest: AfterDeposit::More, calls }.encode());
+                deposits.push(PackedDeposit { replica, rest: RemainingCalls::More, calls }.encode());
                 (calls, bytes) = (Vec::new(), 0);
             }
         }
-        deposits.push(PackedDeposit { replica, rest: AfterDeposit::Nothing, calls }.encode());
+        deposits.push(PackedDeposit { replica, rest: RemainingCalls::Nothing, calls }.encode());
         deposits
     }
 
@@ -172,7 +172,7 @@ fn scripts_of_replicas() -> [&'static Script; 3] {
 #[derive(Serialize, Deserialize)]
 struct PackedDeposit {
     replica: u64,
-    rest: AfterDeposit,
+    rest: RemainingCalls,
     /// The calls, each with its store time and its sequence number.
     calls: Vec<((Micros, u64), PackedCall)>,
 }
@@ -183,7 +183,7 @@ impl PackedDeposit {
     }
 }
 
-pub(super) fn empty_deposit(replica: u64, rest: AfterDeposit) -> Vec<u8> {
+pub(super) fn empty_deposit(replica: u64, rest: RemainingCalls) -> Vec<u8> {
     PackedDeposit { replica, rest, calls: Vec::new() }.encode()
 }
 

@@ -2,7 +2,7 @@
 //! merges the answers.
 
 use super::placement::Placement;
-use crate::{Charge, CountCharge, IfLate, Take, TakeCharge, Taken};
+use crate::{Charge, CountCharge, LateAnswerRule, Take, TakeCharge, Taken};
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, EXACT_MAX, ReserveShape};
 use quorate_quota::counted::CountAction;
@@ -137,7 +137,7 @@ pub(super) fn as_dry_run(mut take: Take) -> Take {
         debt,
     }));
     // The request is already denied, so a late answer needs no refund.
-    Take { if_late: IfLate::Stands, ..take }
+    Take { if_late: LateAnswerRule::Stands, ..take }
 }
 
 #[cfg(test)]

@@ -15,9 +15,9 @@ use super::memo::{ServerRecord, WatchedSession};
 use super::resending::empty_deposit;
 use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
-use super::wire::{EnrolStep, MetaKey, SessionKeys, decode_enrolment};
+use super::wire::{MembershipStep, MetaKey, SessionKeys, decode_membership_answer};
 use crate::Contender;
-use crate::resend::{AfterDeposit, MembershipStatus, STANDBY};
+use crate::resend::{RemainingCalls, MembershipStatus, STANDBY};
 
 /// Keeps the standby's promise on one shard. While the member's session `is_alive`, records its term and
 /// answers its recoveries. Otherwise fails if the server's term is below the recorded one.
@@ -39,9 +39,9 @@ pub(super) async fn follow_session(
     let keys = SessionKeys::without_session(prefix, meta.dataset_id).placed(prefix, meta.placement);
     let call = async |term, step| {
         let call = keys.enrol((STANDBY, term), &[], step);
-        decode_enrolment(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)
+        decode_membership_answer(run_in_time(&connection.client, &SCRIPTS.enrol, call).await?)
     };
-    let found = call(0, EnrolStep::Look).await?;
+    let found = call(0, MembershipStep::Look).await?;
     if !is_alive {
         return match known.is_some_and(|known| found.term < known.term) {
             true => Err(CallError::NotPrimary("the member has gone on with another server".to_owned())),
@@ -54,11 +54,11 @@ pub(super) async fn follow_session(
         && matches!(found.status, MembershipStatus::InRecovery(_))
     {
         let rest = if server_record.last_takeover() == meta.session {
-            AfterDeposit::Forgotten
+            RemainingCalls::Forgotten
         } else {
-            AfterDeposit::Nothing
+            RemainingCalls::Nothing
         };
-        call(found.term, EnrolStep::Deposit(empty_deposit(STANDBY, rest))).await?;
+        call(found.term, MembershipStep::Deposit(empty_deposit(STANDBY, rest))).await?;
     }
     Ok(())
 }

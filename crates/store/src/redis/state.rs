@@ -19,7 +19,7 @@ use super::primary::PrimaryWatch;
 use super::receipt_room::ReceiptRoom;
 use super::server_info::ServerInfo;
 use super::slots::slot;
-use super::timeouts::{BACKGROUND_TIMEOUT, BUSY_MAX};
+use super::timeouts::{BACKGROUND_TIMEOUT, DAEMON_STALL_MAX};
 use super::wire::{KeyPrefix, SessionKeys};
 use super::writers::Writers;
 use crate::Consent;
@@ -199,7 +199,7 @@ impl ShardSession {
     }
 
     /// Notes that Redis has the mark by which absent buckets count as full: see [`DatasetOrigin::full`].
-    pub(super) fn record_mark(&self, is_full: bool) {
+    pub(super) fn note_dataset_full(&self, is_full: bool) {
         self.full.fetch_or(is_full, Ordering::SeqCst);
     }
 }
@@ -215,13 +215,13 @@ pub(super) struct LiveConnection {
     pub(super) lacks_setrange: AtomicBool,
     /// A script has found no idempotency records in the format of 0.4.0 or older, which had a key each. So
     /// later calls leave out those keys.
-    pub(super) lacks_own_keys: AtomicBool,
+    pub(super) lacks_legacy_receipt_keys: AtomicBool,
 }
 
 impl LiveConnection {
     pub(super) fn new(client: Client, attached: Arc<ShardSession>) -> Arc<Self> {
-        let (broken, lacks_setrange, lacks_own_keys) = Default::default();
-        Arc::new(Self { client, attached, broken, lacks_setrange, lacks_own_keys })
+        let (broken, lacks_setrange, lacks_legacy_receipt_keys) = Default::default();
+        Arc::new(Self { client, attached, broken, lacks_setrange, lacks_legacy_receipt_keys })
     }
 }
 
@@ -549,7 +549,7 @@ impl ShardState {
 
     /// How long Redis may still run a batch that has been sent.
     pub(super) fn longest_call(&self) -> Micros {
-        let time_range = self.time_range(quorate_clock::now(), self.timeout + BUSY_MAX);
+        let time_range = self.time_range(quorate_clock::now(), self.timeout + DAEMON_STALL_MAX);
         let Some((low, high)) = time_range else { return Micros::ZERO };
         let longest = high - low + TOLERANCE;
         longest + longest.mul_div(DRIFT_PPM, 1_000_000)

@@ -13,8 +13,8 @@ use super::handover::{self, Handover, ShardAtStop};
 use super::lane::Lane;
 use super::shards::Shards;
 use super::state::{LiveConnection, RedisState, ShardState};
-use super::succession::SUCCESSOR_WITHIN;
-use super::wire::{EnrolStep, SessionKeys};
+use super::succession::MEMBER_HANDOVER_TTL;
+use super::wire::{MembershipStep, SessionKeys};
 use super::writers::Writers;
 use super::{follow, heartbeat};
 use crate::resend::MembershipStatus;
@@ -84,7 +84,7 @@ async fn leave_membership(
     let calls = calls.ok_or_else(|| CallError::Refused("a call cannot be sent again".to_owned()))?;
     handover::store(&live.client, keys.handover(Some(writers.id)), calls.into(), KEPT_FOR).await?;
     loop {
-        match follow::call(&live.client, keys, writers, EnrolStep::Leave).await?.status {
+        match follow::call(&live.client, keys, writers, MembershipStep::Leave).await?.status {
             MembershipStatus::Admitted => return Ok(()),
             MembershipStatus::AwaitsMember if !state.can_fail_over() && began.elapsed() > BRIEF_WAIT => {
                 quorate_logging::info!(
@@ -119,7 +119,7 @@ async fn leave_calls(state: &RedisState, index: usize, Lane { shard, cell, .. }:
     let Some(calls) = encode(shard, &keys, &writers) else { return };
     state.stop_note.set_calls(index, &calls);
     if let Some(live) = cell.live.load_full() {
-        let stored = handover::store(&live.client, keys.handover(None), calls.into(), SUCCESSOR_WITHIN);
+        let stored = handover::store(&live.client, keys.handover(None), calls.into(), MEMBER_HANDOVER_TTL);
         if let Ok(Err(error)) = timeout(STEP_WITHIN, stored).await {
             quorate_logging::debug!(fault = %error, "Redis does not take the member's last calls");
         }

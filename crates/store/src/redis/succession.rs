@@ -27,7 +27,7 @@ use tokio::time::timeout;
 
 /// For this long after a member's stop, Redis keeps its calls for a successor. Meanwhile no other daemon of
 /// the region may start to write without a member's permission.
-pub(super) const SUCCESSOR_WITHIN: Micros = Micros::seconds(15);
+pub(super) const MEMBER_HANDOVER_TTL: Micros = Micros::seconds(15);
 
 /// Gives each shard the calls that the last member has left in the data folder.
 pub(super) fn read_note(state: &RedisState) {
@@ -77,7 +77,7 @@ async fn complete_shard(
         }
     }
     let stopped = shard.predecessor().unwrap_or_default();
-    if meta.gate.is_some_and(|gate| gate.until.0 >= EXACT_MAX) && meta.time > stopped.at + SUCCESSOR_WITHIN {
+    if meta.gate.is_some_and(|gate| gate.until.0 >= EXACT_MAX) && meta.time > stopped.at + MEMBER_HANDOVER_TTL {
         return Err(
             state.declare_lost("it may lack the calls of a replica that has started while no member ran")
         );

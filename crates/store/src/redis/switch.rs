@@ -14,7 +14,7 @@ use fred::types::Value;
 use futures::future::try_join_all;
 
 /// The placement to use if Redis starts with empty data.
-pub(super) fn for_new_data(state: &RedisState) -> Placement {
+pub(super) fn placement_for_new_data(state: &RedisState) -> Placement {
     let PlacementRule { chosen, otherwise } = state.placement_rule;
     if state.shards.len() == 1 { Placement::ByBucket } else { chosen.unwrap_or(otherwise) }
 }

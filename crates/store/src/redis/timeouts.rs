@@ -7,7 +7,7 @@ use std::time::Duration;
 /// region acknowledges a policy change.
 pub(super) const QUEUE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a busy daemon may delay sending a call or reading its answer.
-pub(super) const BUSY_MAX: Duration = Duration::from_millis(500);
+pub(super) const DAEMON_STALL_MAX: Duration = Duration::from_millis(500);
 /// How long the daemon waits for an answer before it abandons the call, together with its connection.
 pub(super) const ABANDON_AFTER: Duration = Duration::from_secs(5);
 

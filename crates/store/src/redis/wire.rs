@@ -20,12 +20,12 @@ pub(super) use answers::{
 pub(super) use batch::{CallOptions, TAKES_MAX, TakeBatch, TakeScript};
 pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
-pub(super) use installation::{FoundTraces, decode_recorded, decode_traces};
+pub(super) use installation::{FoundTraces, decode_record_write, decode_traces};
 pub(super) use membership::{
-    EnrolStep, RecoveryCall, decode_deposits, decode_enrolment, decode_numbers, decode_open, decode_term,
+    MembershipStep, RecoveryCall, decode_deposits, decode_membership_answer, decode_numbers, decode_open, decode_term,
     resent_range,
 };
 pub(super) use receipts::decode_receipt_room;
 pub(super) use replicas::{MetaKey, decode_meta, decode_publication};
-pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_own_keys, lacks_setrange};
+pub(super) use taken::{BatchLayout, decode_take, is_numbered, lacks_legacy_receipt_keys, lacks_setrange};
 pub(super) use usage::AnswerCopy;

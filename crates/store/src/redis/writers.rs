@@ -194,7 +194,7 @@ pub(super) async fn write<T>(
 }
 
 /// Like [`write()`], for a call that can be sent again as it is.
-pub(super) async fn write_as_is<T>(
+pub(super) async fn write_resendable<T>(
     live: &LiveConnection,
     script: &'static Script,
     call: ScriptCall,
@@ -204,7 +204,7 @@ pub(super) async fn write_as_is<T>(
     write(live, script, call, |answer| Ok((decode(answer)?, Some(again)))).await
 }
 
-/// Like [`write_as_is`], for a call that changes which daemons may write.
+/// Like [`write_resendable`], for a call that changes which daemons may write.
 pub(super) async fn write_with_effect(
     live: &LiveConnection,
     script: &'static Script,

@@ -4,7 +4,7 @@
 //! its first answer reported. A *receipt* is the store's record of a request's idempotency id.
 
 use crate::{
-    Charge, ChargeOutcome, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptKept, ReceiptOutcome, Take,
+    Charge, ChargeOutcome, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptRetention, ReceiptOutcome, Take,
     Taken,
 };
 use quorate_bugs::{Bug, planted};
@@ -21,7 +21,7 @@ const BUCKET_LIFETIME_MIN: Micros = Micros::seconds(3);
 /// Rewrites the requests of a call that ran `age` ago so that none can be denied. Leaves out the requests
 /// that changed nothing.
 #[must_use]
-pub fn takes_again<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, age: Micros) -> Vec<Take> {
+pub fn takes_for_resending<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, age: Micros) -> Vec<Take> {
     let mut levels = BTreeMap::new();
     let again = |(take, taken)| {
         let mut again = forced(take, taken, age)?;
@@ -38,16 +38,16 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
     let has_receipt = match taken.receipt {
         Some(ReceiptOutcome::Applied) => true,
         None | Some(ReceiptOutcome::NoRoom) => false,
-        Some(ReceiptOutcome::Found(_)) if stands_for_first(take, taken, age) => true,
+        Some(ReceiptOutcome::Found(_)) if retry_replaces_first_attempt(take, taken, age) => true,
         Some(ReceiptOutcome::Found(_) | ReceiptOutcome::Absent) => return None,
     };
     let mut again = Take { receipt: take.receipt.clone().filter(|_| has_receipt), ..take.clone() };
     if let Some(step) =
         again.receipt.as_deref_mut().filter(|_| taken.receipt == Some(ReceiptOutcome::Applied))
         && step.action != ReceiptAction::Issue
-        && step.kept != ReceiptKept::ForADay
+        && step.kept != ReceiptRetention::ForADay
     {
-        step.kept = ReceiptKept::MayHaveExpired;
+        step.kept = ReceiptRetention::MayHaveExpired;
     }
     let mut has_effect = has_receipt;
     for (charge, outcome) in again.charges.iter_mut().zip(&taken.outcomes) {
@@ -66,12 +66,12 @@ fn forced(take: &Take, taken: &Taken, age: Micros) -> Option<Take> {
 ///
 /// The retry ran `age` ago, and found the first attempt's receipt. Once that receipt may have expired,
 /// resending could charge twice.
-fn stands_for_first(take: &Take, taken: &Taken, age: Micros) -> bool {
+fn retry_replaces_first_attempt(take: &Take, taken: &Taken, age: Micros) -> bool {
     retry_valid_for(take, taken).is_some_and(|lasts| age < lasts) && !planted(Bug::RetryNotResent)
 }
 
 /// For a retry that has found the receipt of its first attempt: the remaining lifetime of that receipt.
-/// [`takes_again`] resends the retry only within this time. `None` for any other request.
+/// [`takes_for_resending`] resends the retry only within this time. `None` for any other request.
 #[must_use]
 pub fn retry_valid_for(take: &Take, taken: &Taken) -> Option<Micros> {
     let (Some(step), Some(ReceiptOutcome::Found(found))) = (&take.receipt, taken.receipt) else {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The most charges of usage without an answer that a daemon remembers.
-const UNANSWERED_MAX: usize = 16_384;
+const UNANSWERED_CHARGES_MAX: usize = 16_384;
 
 /// The latest total that one daemon has seen of each usage count, since the store was last empty. Times are
 /// on the store's clock.
@@ -23,12 +23,12 @@ pub struct Answers {
     pub dataset_id: u64,
     /// `counts` reflects every answer after this time.
     pub since: Micros,
-    pub counts: Vec<(BucketId, LastAnswer)>,
+    pub counts: Vec<(BucketId, LastUsageTotal)>,
 }
 
 /// The latest total that a daemon has seen of one usage count.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LastAnswer {
+pub struct LastUsageTotal {
     /// The store time of the answer. Zero if no call was answered.
     pub at: Micros,
     pub total: i64,
@@ -51,7 +51,7 @@ impl Answers {
     /// Keeps only the `most` usage counts with the latest calls.
     #[must_use]
     pub fn latest(mut self, most: usize) -> Self {
-        let heard_at = |(_, last): &(BucketId, LastAnswer)| last.at.max(last.failed_at);
+        let heard_at = |(_, last): &(BucketId, LastUsageTotal)| last.at.max(last.failed_at);
         self.counts.sort_by_key(|count| std::cmp::Reverse(heard_at(count)));
         self.since = self.counts.get(most).map_or(self.since, heard_at).max(self.since);
         self.counts.truncate(most);
@@ -64,9 +64,9 @@ impl<C: Resendable> CallLog<C> {
     /// counted them.
     pub fn note_unanswered<'a>(&mut self, at: Micros, usage: impl IntoIterator<Item = &'a UsageCharge>) {
         let unanswered = &mut self.unanswered.0;
-        let counted = usage.into_iter().filter(|charge| is_change(charge) && !charge.is_of_estimate());
+        let counted = usage.into_iter().filter(|charge| is_change(charge) && !charge.counts_open_estimate());
         unanswered.extend(counted.map(|charge| (at, charge.bucket)));
-        let dropped = unanswered.drain(..unanswered.len().saturating_sub(UNANSWERED_MAX));
+        let dropped = unanswered.drain(..unanswered.len().saturating_sub(UNANSWERED_CHARGES_MAX));
         self.dropped_at = dropped.map(|(at, _)| at).fold(self.dropped_at, Ord::max);
     }
 
@@ -88,7 +88,7 @@ impl<C: Resendable> CallLog<C> {
     }
 }
 
-fn note_totals(counts: &mut BTreeMap<BucketId, LastAnswer>, take: &Take, taken: &Taken) {
+fn note_totals(counts: &mut BTreeMap<BucketId, LastUsageTotal>, take: &Take, taken: &Taken) {
     // A retry's charges are skipped, but its answer has the total after a first attempt whose answer was
     // lost.
     let has_counted = |charge: &UsageCharge| taken.is_skipped() || taken.allowed || charge.is_unconditional;

@@ -18,7 +18,7 @@ pub(super) const REMEMBERED_FOR: Micros = Micros::seconds(60);
 /// The most writers (concurrent calls) of a daemon. Each takes 8 bytes in a key that every call reads.
 const WRITERS_MAX: usize = 4_096;
 /// The most calls that are remembered as [not run](CallLog::note_not_run).
-const NOT_RUN_MAX: usize = 1_024;
+const UNRUN_CALLS_MAX: usize = 1_024;
 
 /// A call that a daemon can remember and send again.
 pub trait Resendable: Clone {
@@ -198,7 +198,7 @@ impl<C: Resendable> CallLog<C> {
     /// Notes that an unanswered call is absent from the current server, so the daemon will not refund it. If
     /// a former primary has run the call, that server's data can no longer be recovered.
     pub fn note_not_run(&mut self, sequence: SequenceNumber) {
-        self.not_run.truncate(NOT_RUN_MAX - 1);
+        self.not_run.truncate(UNRUN_CALLS_MAX - 1);
         self.not_run.push_front(sequence);
     }
 
@@ -234,7 +234,7 @@ impl<C: Resendable> CallLog<C> {
     }
 
     /// Forgets all calls, so that a recovery accepts only a store that has every answered call.
-    pub fn require_all(&mut self) {
+    pub fn require_all_calls(&mut self) {
         self.forget_before(Micros::MAX);
         for writer in &mut self.writers {
             (writer.changed, writer.dropped) = (writer.answered, writer.answered);
@@ -242,7 +242,7 @@ impl<C: Resendable> CallLog<C> {
     }
 
     /// Forgets all calls and expected numbers, so that a recovery accepts any store.
-    pub fn require_none(&mut self) {
+    pub fn require_no_calls(&mut self) {
         self.forget_before(Micros::MAX);
         for writer in &mut self.writers {
             *writer = Writer { sent: writer.sent, ..Writer::default() };

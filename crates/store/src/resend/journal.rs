@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The calls that a member keeps for stopped replicas may take this many times the memory of its own calls.
-const STOPPED_MEMORY_FACTOR: usize = 4;
+const STOPPED_CALLS_MEMORY_FACTOR: usize = 4;
 /// The most stopped replicas whose calls a member keeps.
-const STOPPED_MAX: usize = 256;
+const STOPPED_REPLICAS_MAX: usize = 256;
 /// The most past sessions that a journal lists.
 const SESSIONS_MAX: usize = 64;
 
@@ -128,7 +128,7 @@ impl<C> CallJournal<C> {
     }
 
     /// Makes every recovery wait for these `replicas`, until a remembered call has admitted them.
-    pub(super) fn add_unconfirmed(&mut self, replicas: impl IntoIterator<Item = u64>) {
+    pub(super) fn add_unconfirmed_replicas(&mut self, replicas: impl IntoIterator<Item = u64>) {
         self.unconfirmed.extend(replicas);
         self.unconfirmed.retain(|replica| !self.stopped.contains_key(replica));
     }
@@ -152,15 +152,15 @@ impl<C: Resendable> CallJournal<C> {
     pub fn inherit(&mut self, replica: u64, mut calls: CallLog<C>, now: Micros) {
         calls.resume(self.bytes_max);
         if planted(Bug::HandedCallsDropped) {
-            calls.require_none();
+            calls.require_no_calls();
         }
         self.stopped.insert(replica, (now, calls));
         // Recovering a server that lacks the calls dropped here counts as data loss.
-        if self.stopped.len() > STOPPED_MAX {
+        if self.stopped.len() > STOPPED_REPLICAS_MAX {
             let oldest = self.stopped.iter().min_by_key(|(_, (at, _))| *at).map(|(id, _)| *id);
             self.stopped.retain(|id, _| Some(*id) != oldest);
         }
-        let (room, count) = (self.bytes_max.saturating_mul(STOPPED_MEMORY_FACTOR), self.stopped.len());
+        let (room, count) = (self.bytes_max.saturating_mul(STOPPED_CALLS_MEMORY_FACTOR), self.stopped.len());
         if self.stopped.values().map(|(_, calls)| calls.bytes()).sum::<usize>() > room {
             self.stopped.values_mut().for_each(|(_, calls)| calls.limit(room / count));
         }
@@ -172,7 +172,7 @@ impl<C: Resendable> CallJournal<C> {
     pub fn update_membership(&mut self, listed: WaitingReplicas, now: Micros) -> Option<MembershipChange> {
         self.stopped.retain(|_, (at, _)| now < *at + REMEMBERED_FOR);
         // A replica may write as soon as the call has run, even if its answer is lost.
-        self.add_unconfirmed(listed.applying);
+        self.add_unconfirmed_replicas(listed.applying);
         let admit = self.unconfirmed.iter().copied().filter(|id| !listed.leaving.contains(id)).collect();
         let change = MembershipChange { admit, remove_if_silent: listed.silent, remove: listed.leaving };
         (change != MembershipChange::default()).then_some(change)

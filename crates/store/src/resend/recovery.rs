@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The id under which the standby daemon answers a recovery. No replica has this id.
 pub const STANDBY: u64 = 0;
 /// The most bytes of calls that the member accepts from all replicas in one recovery.
-const DEPOSITED_MAX: usize = 512 << 20;
+const DEPOSITED_BYTES_MAX: usize = 512 << 20;
 
 /// Why a recovery has failed, so that the data counts as lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum RecoveryStep<C> {
 
 /// The store's answer to [`RecoveryStep::Open`].
 #[derive(Clone, Debug, Default)]
-pub struct RecoveryOpened {
+pub struct RecoveryOpenAnswer {
     pub time: Micros,
     pub term: u64,
     /// The session (one member process's use of the data) that the server's data names. It is one of
@@ -72,12 +72,12 @@ pub struct RecoveryOpened {
 pub struct Deposit<C> {
     pub replica: u64,
     pub calls: Vec<Remembered<C>>,
-    pub rest: AfterDeposit,
+    pub rest: RemainingCalls,
 }
 
 /// Whether a replica has more to send after this deposit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AfterDeposit {
+pub enum RemainingCalls {
     More,
     Nothing,
     /// The server lacks calls that the replica no longer remembers. The standby sends this if it has tried to
@@ -118,7 +118,7 @@ impl<C: Resendable> Recovery<C> {
     pub fn opened(
         &mut self,
         journal: &mut CallJournal<C>,
-        opened: RecoveryOpened,
+        opened: RecoveryOpenAnswer,
         awaits_standby: bool,
         now: Micros,
     ) -> Result<RecoveryStep<C>, LossReason> {
@@ -169,22 +169,22 @@ impl<C: Resendable> Recovery<C> {
         for Deposit { replica, calls, rest } in deposits {
             let was_awaited = self.awaited.remove(&replica);
             if replica == STANDBY {
-                if was_awaited && rest == AfterDeposit::Forgotten {
+                if was_awaited && rest == RemainingCalls::Forgotten {
                     return Err(LossReason::TakenOver);
                 }
                 continue;
             }
             self.deposited_bytes += calls.iter().map(|one| one.call.bytes()).sum::<usize>();
-            if rest == AfterDeposit::Forgotten || self.deposited_bytes > DEPOSITED_MAX {
+            if rest == RemainingCalls::Forgotten || self.deposited_bytes > DEPOSITED_BYTES_MAX {
                 return Err(LossReason::BeyondReplicas);
             }
-            if rest == AfterDeposit::More {
+            if rest == RemainingCalls::More {
                 self.heard_at = now;
                 self.awaited.insert(replica);
             }
             // The former server may have removed the replica in a call whose answer was lost, and may come
             // back.
-            journal.add_unconfirmed([replica]);
+            journal.add_unconfirmed_replicas([replica]);
             self.calls.extend(calls);
         }
         Ok(self.next())
@@ -217,7 +217,7 @@ impl<C: Resendable> Recovery<C> {
 /// The store's answer when a replica sends a heartbeat, deposits its calls or leaves: whether the replica may
 /// write, and the current term.
 #[derive(Clone, Debug)]
-pub struct Enrolment {
+pub struct MembershipAnswer {
     pub time: Micros,
     /// See [`DatasetOrigin::full`](quorate_quota::bucket::DatasetOrigin::full).
     pub full: bool,
@@ -264,7 +264,7 @@ impl Rejoin {
         &mut self,
         journal: &mut CallJournal<C>,
         is_recorded_server: bool,
-        answer: Enrolment,
+        answer: MembershipAnswer,
     ) -> RejoinStep {
         match answer.status {
             // `is_recorded_server` is needed because a recovery seen here may have ended on another server.
@@ -309,7 +309,7 @@ mod tests {
         calls.into_iter().map(|(session, one)| (session, one.call)).collect()
     }
 
-    fn deposit(replica: u64, rest: AfterDeposit) -> Vec<Deposit<char>> {
+    fn deposit(replica: u64, rest: RemainingCalls) -> Vec<Deposit<char>> {
         vec![Deposit { replica, calls: Vec::new(), rest }]
     }
 
@@ -330,7 +330,7 @@ mod tests {
         call(&mut replica, 2, Some('x'));
         call(&mut replica, 5, Some('y'));
         journal.inherit(REPLICA, replica, Micros::seconds(6));
-        let opened = RecoveryOpened { session: 1, membership: vec![REPLICA], ..RecoveryOpened::default() };
+        let opened = RecoveryOpenAnswer { session: 1, membership: vec![REPLICA], ..RecoveryOpenAnswer::default() };
         let step = Recovery::default().opened(&mut journal, opened, false, Micros::ZERO);
         assert_eq!(resent(step), [(1, 'a'), (1, 'x'), (1, 'b'), (2, 'c'), (2, 'y')]);
     }
@@ -339,12 +339,12 @@ mod tests {
     fn a_standby_must_vouch_for_the_servers_session_and_for_the_members() {
         let (mut journal, mut recovery) = (restarted_member(), Recovery::default());
         for (session, numbers, repeats) in [(1, vec![], true), (2, vec![3], false)] {
-            let opened = RecoveryOpened { session, numbers, ..RecoveryOpened::default() };
+            let opened = RecoveryOpenAnswer { session, numbers, ..RecoveryOpenAnswer::default() };
             assert!(matches!(
                 recovery.opened(&mut journal, opened, true, Micros::ZERO),
                 Ok(RecoveryStep::Collect)
             ));
-            resent(recovery.collected(&mut journal, deposit(STANDBY, AfterDeposit::Nothing), Micros::ZERO));
+            resent(recovery.collected(&mut journal, deposit(STANDBY, RemainingCalls::Nothing), Micros::ZERO));
             assert_eq!(matches!(recovery.resent(), RecoveryStep::Open), repeats);
         }
     }
@@ -352,15 +352,15 @@ mod tests {
     #[test]
     fn a_replica_that_has_answered_is_awaited_on_a_server_that_has_struck_it_off() {
         let (mut journal, mut recovery) = (CallJournal::new(1_000), Recovery::default());
-        let opened = RecoveryOpened { membership: vec![REPLICA], ..RecoveryOpened::default() };
+        let opened = RecoveryOpenAnswer { membership: vec![REPLICA], ..RecoveryOpenAnswer::default() };
         recovery.opened(&mut journal, opened, false, Micros::ZERO).unwrap();
-        resent(recovery.collected(&mut journal, deposit(REPLICA, AfterDeposit::Nothing), Micros::ZERO));
+        resent(recovery.collected(&mut journal, deposit(REPLICA, RemainingCalls::Nothing), Micros::ZERO));
         assert_eq!(
             journal.update_membership(WaitingReplicas::default(), Micros::ZERO).unwrap().admit,
             [REPLICA]
         );
 
-        recovery.opened(&mut journal, RecoveryOpened::default(), false, Micros::ZERO).unwrap();
+        recovery.opened(&mut journal, RecoveryOpenAnswer::default(), false, Micros::ZERO).unwrap();
         let late = recovery.collected(&mut journal, Vec::new(), RECOVERY_MAX + Micros(1));
         assert_eq!(late.unwrap_err(), LossReason::SilentReplica);
     }

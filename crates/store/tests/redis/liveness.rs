@@ -6,7 +6,7 @@ use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_store::link::{Bytes, OtherDaemons, Publication, ReplicaLink, UNATTENDED_MAX};
+use quorate_store::link::{Bytes, OtherDaemons, Publication, ReplicaLink, REPLICA_GATE_LIFETIME_MAX};
 use quorate_store::redis::RedisStore;
 use quorate_store::{AnyStore, Store};
 use quorate_testing::untimed;
@@ -27,7 +27,7 @@ async fn the_liveness_outlasts_every_other_write_of_the_meta_key() {
     let has_gate = async || {
         let mut standby = RedisStore::watch_owner(&redis.config(), None).unwrap();
         let (seen, board) = untimed(async { (standby.look().await, store.read_publication().await) }).await;
-        (board.unwrap().gate.is_some(), seen.unwrap().owner.unwrap().unattended_for.is_some())
+        (board.unwrap().gate.is_some(), seen.unwrap().owner.unwrap().replica_gate_open_for.is_some())
     };
     assert_eq!(has_gate().await, (false, false));
     retry(|| store.publish(first, Some(publication()))).await;
@@ -50,7 +50,7 @@ pub fn publication() -> Publication {
         newest: 1,
         edition: Some(Bytes::from_static(b"terms")),
         bulletin: Bytes::new(),
-        lasts: UNATTENDED_MAX,
+        lasts: REPLICA_GATE_LIFETIME_MAX,
     }
 }
 

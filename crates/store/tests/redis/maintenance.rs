@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
-use quorate_store::link::{OtherDaemons, ReplicaLink, SIGNED_OFF};
+use quorate_store::link::{OtherDaemons, ReplicaLink, REPLICA_STOPPED_CLEANLY};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
     CountPage, CountStatus, Install, KeptLease, KeyCursor, Listing, Prepare, Prepared, ReceiptLimits,
@@ -310,14 +310,14 @@ async fn the_calls_of_a_replica_that_has_stopped_are_sent_again() {
     let mut redis = Redis::start(&[]).await;
     let (store, first) = member(&redis.config()).await;
     let (replica, b) = (Replica::start(&redis.config()).await, bucket(1, 0, 10));
-    retry(|| replica.control.note_unbilled(7, Some(Micros(1)))).await;
+    retry(|| replica.control.update_unbilled_list(7, Some(Micros(1)))).await;
     save(&redis).await;
     assert_eq!(spend(&replica, b, 3).await, Ok((true, 7)));
-    retry(|| replica.control.note_unbilled(7, Some(SIGNED_OFF))).await;
+    retry(|| replica.control.update_unbilled_list(7, Some(REPLICA_STOPPED_CLEANLY))).await;
     replica.stop(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 7);
-    assert_eq!(retry(|| store.absent_since(Micros(2))).await, [(7, SIGNED_OFF)], "it has gone with no usage");
+    assert_eq!(retry(|| store.absent_since(Micros(2))).await, [(7, REPLICA_STOPPED_CLEANLY)], "it has gone with no usage");
 }
 
 #[tokio::test]

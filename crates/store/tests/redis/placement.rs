@@ -10,7 +10,7 @@ use quorate_store::ReceiptAction::{Issue, Settle};
 use quorate_store::ReceiptOutcome::{Applied, NoRoom};
 use quorate_store::redis::{Placement, PlacementRule, RedisConfig, RedisStore};
 use quorate_store::{
-    CountStatus, Listing, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge,
+    CountStatus, Listing, ReceiptCustomer, ReceiptId, ReceiptLimits, ReceiptStep, Store, Take, UsageCharge,
     UsageRefund,
 };
 
@@ -34,7 +34,7 @@ async fn a_busy_customer_gets_the_room_that_others_leave_and_no_more() {
     let (store, _) = full_store(&of_member(&cluster, None)).await;
     let issue = async |shard: u8, number: u8| {
         let step = step(0, Issue);
-        let (id, home) = (ReceiptId([number; 16]), ReceiptHome::Alone(customer(shard)));
+        let (id, home) = (ReceiptId([number; 16]), ReceiptCustomer::Alone(customer(shard)));
         let step = ReceiptStep { id, home, limits: ReceiptLimits { max: 120, ..step.limits }, ..step };
         send(&store, step, &[bucket_of(shard, 1).charge(0)]).await.0
     };
@@ -57,7 +57,7 @@ async fn a_settlement_that_broke_off_is_completed_by_a_part_of_it() {
     let cluster = Cluster::start(0).await;
     let (store, _) = full_store(&of_member(&cluster, None)).await;
     let (rate, quota, elsewhere) = (bucket_of(1, 1), bucket_of(1, 2), bucket_of(11, 3));
-    let on = |action| ReceiptStep { home: ReceiptHome::Shared(customer(1)), ..step(1, action) };
+    let on = |action| ReceiptStep { home: ReceiptCustomer::Shared(customer(1)), ..step(1, action) };
     send(&store, on(Issue), &[rate, quota, elsewhere].map(|bucket| bucket.charge(10))).await;
     // The last master has shards 8 to 11.
     let admin = cluster.masters[2].admin().await;

@@ -4,7 +4,7 @@ use super::support::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, BucketId, Lease, LeaseEnd, ReserveShape};
 use quorate_quota::counted::{Allowance, CountAction, CountKind, CountOutcome, LeasedPermits, PermitId};
-use quorate_store::resend::takes_again;
+use quorate_store::resend::takes_for_resending;
 use quorate_store::{
     AnyStore, Charge, ChargeOutcome, CountCharge, Install, KeptLease, Prepare, Store, StoreError, Take,
     TakeCharge, Taken,
@@ -334,7 +334,7 @@ async fn permits_that_are_sent_again_keep_their_lifetimes(store: &AnyStore) {
     // Another permit was given, and a lease has cut it short.
     let outcome = CountOutcome { lifetime: told, ..answer.outcomes[0].as_count().unwrap() };
     answer.outcomes[0] = ChargeOutcome::Count(outcome);
-    let again = takes_again([(&acquire(2), &answer)], Micros::ZERO).remove(0);
+    let again = takes_for_resending([(&acquire(2), &answer)], Micros::ZERO).remove(0);
     let outcome = store.take(again).await.unwrap().outcomes[0].as_count().unwrap();
     assert_eq!((outcome.used, outcome.lifetime), (2, told));
 }

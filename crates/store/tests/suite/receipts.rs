@@ -7,7 +7,7 @@ use quorate_quota::bucket::DebtRule;
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
 use quorate_store::ReceiptOutcome::{Absent, Applied, Found, NoRoom};
 use quorate_store::{
-    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptHome, ReceiptId, ReceiptLimits, ReceiptOutcome,
+    AnyStore, Charge, FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptLimits, ReceiptOutcome,
     ReceiptStep, Store, StoreError, Take, TakeCharge, Taken,
 };
 use std::num::NonZeroU32;
@@ -20,11 +20,11 @@ const WINDOWS_AT: Micros = Micros::seconds(1_800_000_000);
 pub fn step(id: u8, action: ReceiptAction) -> ReceiptStep {
     ReceiptStep {
         id: ReceiptId(on_shard(id, 0).id.0),
-        home: ReceiptHome::None,
+        home: ReceiptCustomer::None,
         action,
         digest: [1; 16],
         windows_at: WINDOWS_AT,
-        kept: quorate_store::ReceiptKept::AsUsual,
+        kept: quorate_store::ReceiptRetention::AsUsual,
         limits: LIMITS,
     }
 }

@@ -14,7 +14,7 @@ use quorate_quota::usage::{UsageLabel, Values};
 use quorate_raft::Log;
 use quorate_region::Region;
 use quorate_region::pace::LastOccurrence;
-use quorate_store::resend::{Answers, LastAnswer};
+use quorate_store::resend::{Answers, LastUsageTotal};
 use quorate_store::{Listing, RegionStore, Session, StoredCount};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +123,7 @@ impl LastTotals {
         };
         let is_single = !store.can_fail_over() && !store.hides_failovers();
         let remembers =
-            || self.watched.is_some() || store.last_answers(session.dataset_id, Micros::ZERO).is_some();
+            || self.watched.is_some() || store.last_usage_totals(session.dataset_id, Micros::ZERO).is_some();
         if !(is_ready && core.active().keeps_usage && is_single && remembers()) {
             self.watched = None;
             return;
@@ -154,7 +154,7 @@ fn recover(
     of: &WatchedDataset,
     mut all: Vec<Answers>,
 ) -> Option<RecoveredTotals> {
-    all.push(region.store().last_answers(of.session.dataset_id, Micros::MAX)?);
+    all.push(region.store().last_usage_totals(of.session.dataset_id, Micros::MAX)?);
     let (since, pool) = (all.iter().map(|answers| answers.since).fold(of.since, Ord::max), region.pool());
     let label_of = |bucket| {
         let period = pool.usage().row(bucket)?.period.clone();
@@ -174,7 +174,7 @@ fn merge(
     label_of: impl Fn(BucketId) -> Option<Bytes>,
 ) -> RecoveredTotals {
     let mut estimates = BTreeSet::new();
-    let mut latest = BTreeMap::<BucketId, LastAnswer>::new();
+    let mut latest = BTreeMap::<BucketId, LastUsageTotal>::new();
     let (mut failures, mut answered_at) = (Vec::new(), Micros::ZERO);
     for (bucket, last) in all.into_iter().flat_map(|answers| answers.counts) {
         answered_at = answered_at.max(last.at);
@@ -192,13 +192,13 @@ fn merge(
     // If the store ran on after a failed call, a total may include that call's charge, and lack its refund.
     let alive_at = of.alive_at.max(answered_at);
     let outlived = failures.iter().filter(|(_, at)| *at + CLOCK_ERROR < alive_at).map(|(bucket, _)| *bucket);
-    let is_unusable = |last: &LastAnswer| last.is_order_unknown || last.label.is_empty();
+    let is_unusable = |last: &LastUsageTotal| last.is_order_unknown || last.label.is_empty();
     let unusable = latest.iter().filter(|(_, last)| is_unusable(last)).map(|(bucket, _)| *bucket);
     let mut doubted: BTreeSet<BucketId> = outlived.chain(unusable).collect();
     latest.retain(|bucket, _| !doubted.contains(bucket));
     doubted.extend(latest.keys().copied().chain(failures.iter().map(|(bucket, _)| *bucket)));
     let count =
-        |(bucket, last): (_, LastAnswer)| StoredCount { bucket, total: last.total, label: last.label };
+        |(bucket, last): (_, LastUsageTotal)| StoredCount { bucket, total: last.total, label: last.label };
     RecoveredTotals {
         dataset_id: of.session.dataset_id,
         counts: latest.into_iter().map(count).collect(),
@@ -216,7 +216,7 @@ mod tests {
             let (at, failed_at) = (Micros::millis(at), Micros::millis(failed_at));
             (
                 BucketId([bucket; 16]),
-                LastAnswer { at, total, failed_at, label: "a label".into(), ..LastAnswer::default() },
+                LastUsageTotal { at, total, failed_at, label: "a label".into(), ..LastUsageTotal::default() },
             )
         };
         Answers { counts: counts.iter().map(count).collect(), ..Answers::default() }

@@ -12,7 +12,7 @@ use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::matching::MatchedCharge;
-use quorate_store::{ReceiptAction, ReceiptHome, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptStep};
+use quorate_store::{ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The backlog on disk. Times are stored as ages, since the next daemon may have another monotonic clock.
@@ -31,11 +31,11 @@ pub struct SavedBacklog {
     pub witness: Option<ReceiptId>,
     /// For each of `reports`: the customer on whose Redis Cluster shard its receipt is stored.
     #[serde(deserialize_with = "none_at_the_end")]
-    homes: Vec<ReceiptHome>,
+    homes: Vec<ReceiptCustomer>,
     /// How long the receipt is kept, for each of `reports`. Files of releases up to 0.7.0 end before this
     /// field.
     #[serde(deserialize_with = "none_at_the_end")]
-    kept: Vec<ReceiptKept>,
+    kept: Vec<ReceiptRetention>,
     /// The [`DeferredCost::plan`] of each of `sums`, and then of each cost of `reports`.
     #[serde(deserialize_with = "none_at_the_end")]
     plans: Vec<Option<Box<ChargedPlan>>>,
@@ -118,7 +118,7 @@ impl Backlog {
             action: step.action,
             digest: step.digest,
             windows_at: step.windows_at,
-            is_brief: step.kept == ReceiptKept::Briefly,
+            is_brief: step.kept == ReceiptRetention::Briefly,
             call_age: self.calls.get(&key_of(step)).map(|call| now - call.at),
             costs: costs.iter().map(|cost| SavedCost::of(cost, now)).collect(),
         };
@@ -147,7 +147,7 @@ impl Backlog {
         for SavedReport { id, action, digest, windows_at, is_brief, call_age, costs } in saved.reports {
             let home = homes.next().unwrap_or_default();
             let kept =
-                kept.next().unwrap_or(if is_brief { ReceiptKept::Briefly } else { ReceiptKept::AsUsual });
+                kept.next().unwrap_or(if is_brief { ReceiptRetention::Briefly } else { ReceiptRetention::AsUsual });
             let step = ReceiptStep { id, home, action, digest, windows_at, kept, limits };
             let costs =
                 costs.into_iter().map(|cost| cost.restore(saved_at, plans.next().flatten())).collect();

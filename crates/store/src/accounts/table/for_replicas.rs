@@ -9,14 +9,14 @@ use quorate_quota::bucket::{AbsentBucket, DebtRule, ReserveShape, StoreWindow};
 
 /// How long replicas cache the answer that a bucket has no tokens to spend. That can change when the region
 /// first joins its cluster.
-const CLOSED_LIFETIME: Micros = Micros::seconds(1);
+const CLOSED_ACCOUNT_CACHE_TTL: Micros = Micros::seconds(1);
 /// A bound on how far a replica's cluster time can be ahead of that of the region's main daemon.
 const REPLICA_AHEAD_MAX: Micros = Micros::seconds(2);
 
 impl Accounts {
     /// Opens the tokens that a replica has asked for, plus a margin for its next requests. `now` is cluster
     /// time.
-    pub fn open_for_replicas(
+    pub fn open_tokens_for_replicas(
         &self,
         request: &OpenRequest,
         (now, for_store): (Micros, StoreWindow),
@@ -30,7 +30,7 @@ impl Accounts {
             lost: share,
             supplement: Tokens::ZERO,
             is_overdue: true,
-            lifetime: CLOSED_LIFETIME,
+            lifetime: CLOSED_ACCOUNT_CACHE_TTL,
         };
         if window.start > now + REPLICA_AHEAD_MAX {
             // The replica is in a window that has not begun, by an earlier daemon's clock. It may have spent
@@ -64,7 +64,7 @@ impl Accounts {
         };
         let wanted = (account.lost + needed + self.advance(charge, window)).min(share + account.supplement);
         if wanted > account.opened {
-            self.set_opened(&bucket, account, wanted);
+            self.set_opened_tokens(&bucket, account, wanted);
         }
         let Account { dataset_id, opened, lost, supplement, is_overdue, .. } = *account;
         OpenedAccount { dataset_id, opened, lost, supplement, is_overdue, lifetime }

@@ -55,7 +55,7 @@ impl Accounts {
     }
 
     /// Waits until buckets have been supplemented, and returns the requests that open them for replicas.
-    pub async fn next_supplemented(&self) -> Vec<OpenRequest> {
+    pub async fn next_supplemented_buckets(&self) -> Vec<OpenRequest> {
         self.supplemented.notified().await;
         std::mem::take(&mut *self.unpublished())
     }

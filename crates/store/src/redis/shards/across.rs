@@ -15,7 +15,7 @@
 mod receipts;
 
 use super::Shards;
-use crate::redis::exchange::{self, SessionLane};
+use crate::redis::exchange::{self, SessionConnection};
 use crate::redis::late;
 use crate::redis::placement::Placement;
 use crate::redis::split::{
@@ -23,8 +23,8 @@ use crate::redis::split::{
 };
 use crate::redis::state::LiveConnection;
 use crate::redis::wire::TakeBatch;
-use crate::usage::for_later_step;
-use crate::{Charge, ChargeOutcome, IfLate, StoreError, Take, Taken, UsageCharge};
+use crate::usage::usage_for_separate_call;
+use crate::{Charge, ChargeOutcome, LateAnswerRule, StoreError, Take, Taken, UsageCharge};
 use futures::future::join_all;
 use receipts::PartReceipts;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl CrossShardTake {
 
     pub(super) async fn take(self, mut take: Take, until: Instant) -> Result<Taken, StoreError> {
         if !late::is_refundable(&take) {
-            take.if_late = IfLate::Stands;
+            take.if_late = LateAnswerRule::Stands;
         }
         match take.receipt.as_deref().copied() {
             Some(step) => self.take_once(take, step, until).await,
@@ -71,7 +71,7 @@ impl CrossShardTake {
         let taken = async {
             let mut taken = self.take_charges(&take, until, &mut applied, part_receipts).await?;
             if !take.usage.is_empty() {
-                take.usage = for_later_step(&take, &taken).collect();
+                take.usage = usage_for_separate_call(&take, &taken).collect();
                 taken.used =
                     self.count_usage(&take, taken.allowed, until, &mut applied, part_receipts).await?.into();
             }
@@ -90,7 +90,7 @@ impl CrossShardTake {
     fn refund(&self, ShardTake { live, part, mut take, taken }: ShardTake, began: Instant) {
         let Ok((lane, clock)) = self.shards.lane(part.shard) else { return };
         clock.convert_times(&mut take);
-        let lane = SessionLane::new(&lane.shard, &lane.cell, &live);
+        let lane = SessionConnection::new(&lane.shard, &lane.cell, &live);
         tokio::spawn(async move { late::refund_all(&lane, &[(&take, &taken)], began).await });
     }
 
@@ -179,7 +179,7 @@ impl CrossShardTake {
                     let has_lasting =
                         |done: &ShardTake| done.take.charges.iter().any(Charge::is_unconditional);
                     let is_partial = done.iter().any(has_lasting);
-                    if is_partial && take.if_late == IfLate::RefundAll {
+                    if is_partial && take.if_late == LateAnswerRule::RefundAll {
                         return Err(StoreError::Unknown);
                     }
                     // Keep the parts that have unconditional charges and a receipt. Without the receipt, a

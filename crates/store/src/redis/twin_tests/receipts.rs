@@ -3,7 +3,7 @@
 use super::trace::Trace;
 use super::{Scripts, Server, TEST_CLOCK, calls_of};
 use crate::ReceiptAction::{Issue, Read, Retire, Revoke, Settle};
-use crate::ReceiptKept;
+use crate::ReceiptRetention;
 use crate::ReceiptOutcome::{Applied, Found, NoRoom};
 use crate::redis::server_info::info_field;
 use crate::redis::wire::{self, CallOptions, TakeBatch};
@@ -41,17 +41,17 @@ impl Trace<'_> {
             action,
             digest,
             windows_at,
-            kept: ReceiptKept::AsUsual,
+            kept: ReceiptRetention::AsUsual,
             limits,
         }
     }
 
     fn step_of_any_lifetime(&mut self, limits: ReceiptLimits) -> ReceiptStep {
         let kept =
-            [ReceiptKept::AsUsual, ReceiptKept::Briefly, ReceiptKept::ForADay][self.rng.random_range(0..3)];
+            [ReceiptRetention::AsUsual, ReceiptRetention::Briefly, ReceiptRetention::ForADay][self.rng.random_range(0..3)];
         let step = self.receipt_step(limits);
-        let is_resent = kept == ReceiptKept::Briefly && matches!(step.action, Settle | Revoke | Retire);
-        ReceiptStep { kept: if is_resent { ReceiptKept::MayHaveExpired } else { kept }, ..step }
+        let is_resent = kept == ReceiptRetention::Briefly && matches!(step.action, Settle | Revoke | Retire);
+        ReceiptStep { kept: if is_resent { ReceiptRetention::MayHaveExpired } else { kept }, ..step }
     }
 
     fn new_receipts(&mut self, count: usize, limits: ReceiptLimits) -> Vec<ReceiptStep> {
@@ -116,9 +116,9 @@ async fn full_pages_answer_as_their_twins_do() {
         // Phases of lasting receipts, of brief ones, and of both.
         steps.iter_mut().for_each(|step| {
             step.kept = if trace.rng.random_ratio(round / 250 % 3, 2) {
-                ReceiptKept::Briefly
+                ReceiptRetention::Briefly
             } else {
-                ReceiptKept::AsUsual
+                ReceiptRetention::AsUsual
             }
         });
         known.extend(steps.iter().map(|step| step.id));
@@ -174,7 +174,7 @@ async fn a_brief_receipt_lasts_a_minute_and_then_frees_its_room() {
     let (mut trace, mut twin) = (Trace::begin(&client, &scripts, 1).await, Receipts::default());
     let limits = ReceiptLimits { max: 2, ..ReceiptLimits::new(LIFETIME, 0) };
     let [lasting, brief, third] = trace.new_receipts(3, limits)[..] else { unreachable!() };
-    let brief = ReceiptStep { kept: ReceiptKept::Briefly, ..brief };
+    let brief = ReceiptStep { kept: ReceiptRetention::Briefly, ..brief };
     let mut after = async |seconds, step: ReceiptStep| {
         let outcome = trace.send_after(Micros::seconds(seconds), &[step]).await[0];
         // The embedded store needs seven times the room.
@@ -224,15 +224,15 @@ async fn calls_name_the_own_keys_of_receipts_for_as_long_as_0_3_0_may_have_left_
     ] {
         let _: () = client.set(key, Bytes::from(value), None, None, false).await.unwrap();
     }
-    let mut after = async |time: Micros, lacks_own_keys| {
+    let mut after = async |time: Micros, lacks_legacy_receipt_keys| {
         trace.now += time.0;
         let _: () = client.set("now", trace.now.to_string(), None, None, false).await.unwrap();
         let mut batch = TakeBatch::default();
         assert!(batch.push(&Take { receipt: Some(Box::new(step)), ..Take::default() }));
-        let options = CallOptions { lacks_own_keys, ..CallOptions::default() };
+        let options = CallOptions { lacks_legacy_receipt_keys, ..CallOptions::default() };
         let (_, call, layout) = batch.into_call(&trace.keys, (Micros(trace.now), Micros(trace.now)), options);
         let answer = trace.run(&scripts.take, call).await.unwrap();
-        let said = wire::lacks_own_keys(&answer);
+        let said = wire::lacks_legacy_receipt_keys(&answer);
         (matches!(wire::decode_take(answer, &layout).unwrap()[0].receipt, Some(Found(_))), said)
     };
     assert_eq!(after(Micros::seconds(1), false).await, (true, false));

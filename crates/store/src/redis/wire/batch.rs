@@ -7,7 +7,7 @@
 
 use super::calls::SessionKeys;
 use super::encoding::{SHAPE_BYTES, exact, put, put_allowance, put_shape};
-use super::histories::BatchHistories;
+use super::histories::BatchReserveHistories;
 use super::membership::with_sequence;
 use super::receipts::ReceiptSteps;
 use super::taken::{BatchLayout, RequestLayout};
@@ -16,7 +16,7 @@ use crate::maps::BucketMap;
 use crate::redis::clock::TimeRange;
 use crate::redis::scripts::ScriptCall;
 use crate::resend::SequenceNumber;
-use crate::{CHARGES_MAX, Charge, CountCharge, IfLate, Take, TakeCharge, UsageCharge};
+use crate::{CHARGES_MAX, Charge, CountCharge, LateAnswerRule, Take, TakeCharge, UsageCharge};
 use bytes::{BufMut, Bytes};
 use fred::types::Key;
 use quorate_quota::amount::{Micros, Tokens};
@@ -52,7 +52,7 @@ pub(in crate::redis) struct TakeBatch {
     buckets: BucketMap<(u16, ReserveShape, AbsentBucket)>,
     bucket_ids: Vec<BucketId>,
     shapes: Vec<u8>,
-    histories: BatchHistories,
+    histories: BatchReserveHistories,
     counts: BucketMap<(u16, CountKind, Allowance)>,
     count_ids: Vec<BucketId>,
     /// The concurrency limits for which the region may hold a lease.
@@ -75,7 +75,7 @@ pub(in crate::redis) struct TakeBatch {
     pub dataset_id: Option<u64>,
     /// Redis must keep a copy of the answer. The batch counts usage without a receipt, which must be refunded
     /// if the answer is lost.
-    needs_copy: bool,
+    needs_answer_copy: bool,
 }
 
 /// The inputs of a call other than its requests.
@@ -88,7 +88,7 @@ pub(in crate::redis) struct CallOptions<'a> {
     /// The server has refused `SETRANGE`, so whole values are written.
     pub lacks_setrange: bool,
     /// The server has no receipts in the old format with one key each, so the call leaves out those keys.
-    pub lacks_own_keys: bool,
+    pub lacks_legacy_receipt_keys: bool,
 }
 
 impl TakeBatch {
@@ -139,7 +139,7 @@ impl TakeBatch {
         }
         for charge in &take.usage {
             is_usual &= self.put_usage(charge);
-            self.needs_copy |= charge.cost > 0 && !layout.has_receipt && take.if_late != IfLate::Stands;
+            self.needs_answer_copy |= charge.cost > 0 && !layout.has_receipt && take.if_late != LateAnswerRule::Stands;
         }
         self.requests[header] = i64::from(layout.buckets)
             + i64::from(layout.usage)
@@ -191,12 +191,12 @@ impl TakeBatch {
 
     /// Makes Redis keep a copy of the answer if the batch has usage. The copy shows whether a refund has run.
     pub fn keep_copy_of_answer(&mut self) {
-        self.needs_copy = self.has_usage();
+        self.needs_answer_copy = self.has_usage();
     }
 
     /// Whether Redis must keep a copy of the answer, in case the answer is lost.
-    pub fn needs_copy(&self) -> bool {
-        self.needs_copy
+    pub fn needs_answer_copy(&self) -> bool {
+        self.needs_answer_copy
     }
 
     pub fn has_usage(&self) -> bool {
@@ -256,7 +256,7 @@ impl TakeBatch {
         self.receipts.push_report_ids(session, &mut keys);
         keys.extend(self.has_usage().then(|| session.unreported()));
         keys.extend(options.copy.map(|copy| session.answer_copy(copy)));
-        if !options.lacks_own_keys {
+        if !options.lacks_legacy_receipt_keys {
             keys.extend(self.receipts.own_keys(session));
         }
         keys
@@ -269,7 +269,7 @@ impl TakeBatch {
         for place in &self.usage_positions {
             self.requests[*place] += i64::from(FIRST_KEY) + buckets + leases;
         }
-        let (may_patch, own_keys) = (!options.lacks_setrange, if options.lacks_own_keys { 0 } else { steps });
+        let (may_patch, own_keys) = (!options.lacks_setrange, if options.lacks_legacy_receipt_keys { 0 } else { steps });
         let head = [buckets, leases, usage, steps, may_patch.into(), self.needs_memory.into(), own_keys];
         let mut encoded = Vec::with_capacity(8 * (head.len() + self.requests.len()));
         head.iter().chain(&self.requests).for_each(|number| put(&mut encoded, *number));

@@ -15,9 +15,9 @@ const HEAD_BYTES: usize = 16;
 
 /// The past limit changes of a batch's token buckets, by each bucket's index in the batch.
 #[derive(Debug, Default)]
-pub(super) struct BatchHistories(BTreeMap<u16, ReserveHistory>);
+pub(super) struct BatchReserveHistories(BTreeMap<u16, ReserveHistory>);
 
-impl BatchHistories {
+impl BatchReserveHistories {
     /// Sets the past limit changes of the bucket with this `index` in the batch, unless they are set already.
     pub(super) fn add(&mut self, index: u16, history: &ReserveHistory) {
         self.0.entry(index).or_insert_with(|| history.clone());

@@ -50,6 +50,6 @@ pub(in crate::redis) fn decode_traces(answer: Bytes) -> Result<FoundTraces, Call
     Ok(FoundTraces { time, traces: Traces { record, session }, stored: reader.0 })
 }
 
-pub(in crate::redis) fn decode_recorded(answer: Bytes) -> Result<(), CallError> {
+pub(in crate::redis) fn decode_record_write(answer: Bytes) -> Result<(), CallError> {
     AnswerReader::open(answer).map(drop)
 }

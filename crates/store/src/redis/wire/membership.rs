@@ -13,7 +13,7 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    CallJournal, Enrolment, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpened,
+    CallJournal, MembershipAnswer, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpenAnswer,
     SequenceNumber, WaitingReplicas,
 };
 use bytes::{Buf as _, Bytes};
@@ -108,7 +108,7 @@ pub(in crate::redis) enum RecoveryCall<'a> {
 }
 
 /// A replica's or standby's operations in `enrol.lua`, which describes each.
-pub(in crate::redis) enum EnrolStep {
+pub(in crate::redis) enum MembershipStep {
     Heartbeat,
     Deposit(Vec<u8>),
     Leave,
@@ -204,14 +204,14 @@ impl SessionKeys {
     }
 
     /// Encodes a call of `enrol.lua`, for the `replica` with this id and highest known `term`.
-    pub fn enrol(&self, (replica, term): (u64, u64), expected: &[u64], step: EnrolStep) -> ScriptCall {
+    pub fn enrol(&self, (replica, term): (u64, u64), expected: &[u64], step: MembershipStep) -> ScriptCall {
         let head = doubles(&[exact_u64(replica), exact_u64(term)]);
         let mut args = vec![self.session_arg.clone(), with_sequence(&head, None, expected)];
         match step {
-            EnrolStep::Heartbeat => args.push("sign".into()),
-            EnrolStep::Deposit(deposit) => args.extend(["deposit".into(), deposit.into()]),
-            EnrolStep::Leave => args.push("leave".into()),
-            EnrolStep::Look => args.push("look".into()),
+            MembershipStep::Heartbeat => args.push("sign".into()),
+            MembershipStep::Deposit(deposit) => args.extend(["deposit".into(), deposit.into()]),
+            MembershipStep::Leave => args.push("leave".into()),
+            MembershipStep::Look => args.push("look".into()),
         }
         let mut keys = self.membership_keys(Some(replica));
         keys.push(self.handover(Some(replica)));
@@ -234,7 +234,7 @@ fn open_recovery(answer: Bytes) -> Result<(Micros, u64, AnswerReader), CallError
 pub(in crate::redis) fn decode_open(
     answer: Bytes,
     stopped: impl Iterator<Item = u64>,
-) -> Result<RecoveryOpened, CallError> {
+) -> Result<RecoveryOpenAnswer, CallError> {
     let (time, term, mut reader) = open_recovery(answer)?;
     let session = reader.unsigned()?;
     let membership = (0..reader.unsigned()?).map(|_| reader.unsigned()).collect::<Result<_, _>>()?;
@@ -242,7 +242,7 @@ pub(in crate::redis) fn decode_open(
     let mut next = || decode_numbers(each.next().ok_or_else(malformed)?);
     let numbers = next()?;
     let numbers_of_stopped = stopped.map(|id| Ok((id, next()?))).collect::<Result<_, CallError>>()?;
-    Ok(RecoveryOpened { time, term, session, membership, numbers, numbers_of_stopped })
+    Ok(RecoveryOpenAnswer { time, term, session, membership, numbers, numbers_of_stopped })
 }
 
 pub(in crate::redis) fn decode_deposits(answer: Bytes) -> Result<Vec<Bytes>, CallError> {
@@ -266,7 +266,7 @@ pub(in crate::redis) fn decode_numbers(value: Bytes) -> Result<Vec<u64>, CallErr
 }
 
 /// Decodes the answer of `enrol.lua`.
-pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, CallError> {
+pub(in crate::redis) fn decode_membership_answer(answer: Bytes) -> Result<MembershipAnswer, CallError> {
     let mut reader = AnswerReader(answer);
     let letter = reader.byte()?;
     if letter == b'F' {
@@ -280,5 +280,5 @@ pub(in crate::redis) fn decode_enrolment(answer: Bytes) -> Result<Enrolment, Cal
         b'B' => MembershipStatus::RequestsRecovery,
         _ => return Err(malformed()),
     };
-    Ok(Enrolment { time, full, term, status })
+    Ok(MembershipAnswer { time, full, term, status })
 }

@@ -9,7 +9,7 @@ use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
-use crate::{FoundReceipt, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use crate::{FoundReceipt, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptOutcome, ReceiptStep};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;
@@ -17,13 +17,13 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use std::num::NonZeroU32;
 
-/// A flag in a step's action byte: the receipt is [kept only briefly](ReceiptKept::Briefly).
+/// A flag in a step's action byte: the receipt is [kept only briefly](ReceiptRetention::Briefly).
 const BRIEF: u8 = 8;
 /// A flag in a step's action byte: an earlier step of the call uses the same page, and so may have changed
 /// it.
 const SAME_PAGE: u8 = 16;
 /// A flag in a step's action byte: the step [applies even if its receipt has
-/// expired](ReceiptKept::MayHaveExpired).
+/// expired](ReceiptRetention::MayHaveExpired).
 const MAY_HAVE_EXPIRED: u8 = 32;
 /// The length of an encoded step.
 const STEP_BYTES: usize = 43;
@@ -36,7 +36,7 @@ pub(super) struct ReceiptSteps {
     ids: Vec<ReceiptId>,
     /// For each step, the number of the page that holds its receipt.
     pages: Vec<u32>,
-    /// The indices of the steps whose ids are [kept for a day](ReceiptKept::ForADay).
+    /// The indices of the steps whose ids are [kept for a day](ReceiptRetention::ForADay).
     report_id_steps: Vec<usize>,
     encoded: Vec<u8>,
 }
@@ -65,15 +65,15 @@ impl ReceiptSteps {
         }
         let page = page_selector(step.id) % limits.pages;
         let same_page = if self.pages.contains(&page) { SAME_PAGE } else { 0 };
-        if step.kept == ReceiptKept::ForADay {
+        if step.kept == ReceiptRetention::ForADay {
             self.report_id_steps.push(self.ids.len());
         }
         self.ids.push(step.id);
         self.pages.push(page);
         let kept = match step.kept {
-            ReceiptKept::AsUsual | ReceiptKept::ForADay => 0,
-            ReceiptKept::Briefly => BRIEF,
-            ReceiptKept::MayHaveExpired => MAY_HAVE_EXPIRED,
+            ReceiptRetention::AsUsual | ReceiptRetention::ForADay => 0,
+            ReceiptRetention::Briefly => BRIEF,
+            ReceiptRetention::MayHaveExpired => MAY_HAVE_EXPIRED,
         };
         to.push(step.action as u8 | kept | same_page);
         put(to, exact_u64(limits.max));

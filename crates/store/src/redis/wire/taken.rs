@@ -74,7 +74,7 @@ pub(in crate::redis) fn lacks_setrange(answer: &[u8]) -> bool {
 }
 
 /// Whether the script has found no receipts in the format of older releases, which had one key each.
-pub(in crate::redis) fn lacks_own_keys(answer: &[u8]) -> bool {
+pub(in crate::redis) fn lacks_legacy_receipt_keys(answer: &[u8]) -> bool {
     matches!(answer, [b'K', _, _, 4..=6, ..])
 }
 
@@ -89,7 +89,7 @@ pub(in crate::redis) fn decode_take(answer: Bytes, layout: &BatchLayout) -> Resu
     let flag_count =
         numbers.0.try_get_u16_le().ok().map(usize::from).filter(|count| *count <= numbers.0.len());
     let mut flags = AnswerReader(numbers.0.split_to(flag_count.ok_or_else(malformed)?));
-    // See `lacks_setrange`, `lacks_own_keys` and `is_numbered`.
+    // See `lacks_setrange`, `lacks_legacy_receipt_keys` and `is_numbered`.
     flags.byte()?;
     let now = Micros(numbers.number()?);
     let mut buckets = Vec::with_capacity(layout.buckets);

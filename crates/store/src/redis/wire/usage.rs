@@ -207,7 +207,7 @@ pub(super) fn usage_rule(charge: &UsageCharge) -> (i64, Option<i64>) {
 
 /// Decodes one step of the scan for usage counts: the next cursor, the latest end of a window whose counts
 /// were dropped, and the buckets found. `None` if Redis refuses `SCAN`.
-pub(in crate::redis) fn decode_found(
+pub(in crate::redis) fn decode_usage_scan(
     answer: Bytes,
 ) -> Result<Option<(u64, Micros, Vec<BucketId>)>, CallError> {
     let reader = AnswerReader::open(answer)?;

@@ -18,7 +18,7 @@ use super::CrossShardTake;
 use crate::redis::split::is_refund_or_release;
 use crate::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::{
-    Charge, IfLate, ReceiptAction, ReceiptId, ReceiptKept, ReceiptLimits, ReceiptOutcome, ReceiptStep,
+    Charge, LateAnswerRule, ReceiptAction, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptOutcome, ReceiptStep,
     StoreError, Take, Taken,
 };
 use futures::future::join_all;
@@ -79,7 +79,7 @@ impl CrossShardTake {
                 self.retire(parts, edition);
                 Ok(taken.with_receipt(written.receipt))
             }
-            Err(_) if if_late == IfLate::Stands => Err(StoreError::Unknown),
+            Err(_) if if_late == LateAnswerRule::Stands => Err(StoreError::Unknown),
             // All is charged, and a retry may rely on that. So the request passes, without a receipt.
             Err(_) => Ok(taken.with_receipt(Some(ReceiptOutcome::NoRoom))),
         }
@@ -120,7 +120,7 @@ impl PartReceipts {
     /// Gives one shard's `part` its own receipt.
     pub(super) fn add_receipt(&mut self, shard: usize, part: Take) -> Take {
         let Some(whole) = &self.step else { return part };
-        let kept = if whole.kept == ReceiptKept::ForADay { ReceiptKept::AsUsual } else { whole.kept };
+        let kept = if whole.kept == ReceiptRetention::ForADay { ReceiptRetention::AsUsual } else { whole.kept };
         let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, kept, ..*whole };
         self.sent.push((shard, step));
         Take { receipt: Some(Box::new(step)), ..part }
@@ -154,7 +154,7 @@ impl PartReceipts {
             hasher.update(b"usage of the customer");
         }
         // Leave out unsettled estimates, since each attempt gives its estimate another id.
-        for usage in part.usage.iter().filter(|usage| is_hashed(&usage.bucket) && !usage.is_of_estimate()) {
+        for usage in part.usage.iter().filter(|usage| is_hashed(&usage.bucket) && !usage.counts_open_estimate()) {
             hasher.update(b"usage").update(&usage.bucket.0);
         }
         let mut id = ReceiptId([0; 16]);
