@@ -15,7 +15,7 @@ use quorate_config::{Config, Role, StoreConfig};
 use quorate_limiter::Core;
 use quorate_quota::policy::RegionName;
 use quorate_raft::{LocalPool, Raft};
-use quorate_replicas::{Host, StandbyAction, StandbyHistory, TakeoverMonitor};
+use quorate_replicas::{Host, StandbyAction, StandbyReplicaHistory, TakeoverMonitor};
 use quorate_store::link::ReplicaLink as _;
 use quorate_store::redis::{OwnerObservation, OwnerWatch, RedisConfig, RedisStore};
 use quorate_store::{AnyStore, SessionOwner};
@@ -254,7 +254,7 @@ impl Standby {
         let (mut progress, settings) =
             (lease_loop.progress(), self.wiring.host_config(&lease_loop, store.session()));
         // Pass no accounts: the record of what `split` quotas have spent is on the member's disk.
-        let host = Host::new(store.clone(), Arc::clone(&core), None, StandbyHistory, settings);
+        let host = Host::new(store.clone(), Arc::clone(&core), None, StandbyReplicaHistory, settings);
         let taken = StandbyStore::TakenOver(any.clone(), host.roster());
         let report = async {
             if progress.wait_for(|progress| progress.policies > 0).await.is_ok() {

@@ -10,7 +10,7 @@ use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_quota::policy::RegionName;
 use quorate_raft::Log as _;
-use quorate_replicas::{Host, StandbyAction, StandbyHistory, TakeoverMonitor};
+use quorate_replicas::{Host, StandbyAction, StandbyReplicaHistory, TakeoverMonitor};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -86,7 +86,7 @@ impl Standby {
             (SimStore::new(Arc::clone(&self.route), None), new_core(&self.machine, region, Some(log)));
         let (lease_loop, config) = new_lease_loop(region, log, &store, &core);
         let lease_loop = lease_loop.standing_in_for(node, id, on_offer);
-        let host = Host::new(store.clone(), core, None, StandbyHistory, config);
+        let host = Host::new(store.clone(), core, None, StandbyReplicaHistory, config);
         let (_stop, stopping) = watch::channel(false);
         tokio::select! {
             biased;

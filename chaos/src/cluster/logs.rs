@@ -1,7 +1,7 @@
 //! Extracts warnings, errors and panics from a daemon's log, and the times at which its leases were late.
 
 use quorate_checks::oracle::{LogLevel, LogLine};
-use quorate_leases::LATE_LINE;
+use quorate_leases::LATE_LEASE_LOG_MESSAGE;
 use quorate_quota::amount::Micros;
 use quorate_telemetry::repeats;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub fn read(file: &Path) -> String {
 
 /// The spans of Unix time in which the daemon began to decide `local` policies alone, since a lease was late.
 pub fn late_leases(text: &str) -> impl Iterator<Item = (Micros, Micros)> {
-    text.lines().filter(|line| line.contains(LATE_LINE)).filter_map(|line| {
+    text.lines().filter(|line| line.contains(LATE_LEASE_LOG_MESSAGE)).filter_map(|line| {
         let at = Micros(line.split_once(' ')?.0.parse::<jiff::Timestamp>().ok()?.as_microsecond());
         // A daemon tells of a line's repeats at the end of their window.
         Some((if line.contains("again: ") { at - Micros::from_duration(repeats::WINDOW) } else { at }, at))
@@ -111,8 +111,8 @@ thread 'control' (7) panicked at src/x.rs:1:2:
         let spans =
             [(2_500, 2_500), (3_000, 13_000)].map(|(from, to)| (Micros::millis(from), Micros::millis(to)));
         let log = format!(
-            "{LOG}1970-01-01T00:00:02.500000Z  INFO quorate::leases::run: {LATE_LINE}\n\
-             1970-01-01T00:00:13.000000Z  INFO quorate::repeats: again: {LATE_LINE} repeated=1\n"
+            "{LOG}1970-01-01T00:00:02.500000Z  INFO quorate::leases::run: {LATE_LEASE_LOG_MESSAGE}\n\
+             1970-01-01T00:00:13.000000Z  INFO quorate::repeats: again: {LATE_LEASE_LOG_MESSAGE} repeated=1\n"
         );
         assert_eq!(Vec::from_iter(late_leases(&log)), spans);
     }

@@ -26,10 +26,10 @@ pub(super) struct AbsentLevels {
     /// which policies the store has been used.
     by_policy: BTreeMap<u32, AbsentLevel>,
     /// The note that the store holds now, or `None` until it has been read.
-    stored_note: Option<LevelsAfterChange>,
+    stored_note: Option<AbsentLevelsNote>,
     /// The note to write to the store. `None` until the daemon has caught up with the policies and has read
     /// the stored note, so that an unread note is never overwritten.
-    next_note: Option<LevelsAfterChange>,
+    next_note: Option<AbsentLevelsNote>,
     /// See [`upgraded_at`].
     upgraded_at: Micros,
 }
@@ -37,7 +37,7 @@ pub(super) struct AbsentLevels {
 /// The note that is saved in the store: the level of absent buckets after each policy change that the pool
 /// still remembers. Times are on the store's clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-struct LevelsAfterChange {
+struct AbsentLevelsNote {
     /// The level of absent buckets (`None` means full), and the policy change that caused it.
     levels: Vec<(Option<InitialLevel>, ShareChange)>,
     /// For each of `levels`: the region's fraction of the policy's rate, and the level to use instead if that
@@ -78,10 +78,10 @@ impl AbsentLevels {
         let before = std::mem::take(&mut self.by_policy);
         let version =
             self.stored_note.as_ref().map_or(0, |stored_note| stored_note.version).max(pool.version());
-        let mut note = LevelsAfterChange {
+        let mut note = AbsentLevelsNote {
             upgraded_at: Some(self.upgraded_at),
             version,
-            ..LevelsAfterChange::default()
+            ..AbsentLevelsNote::default()
         };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         // The note may name a later policy version than the pool, if a restart has lost changes. Under those
@@ -143,7 +143,7 @@ impl AbsentLevels {
 
     /// Whether an operator has declared a policy's absent buckets full again, and [`Self::update`] has not
     /// applied that yet.
-    pub(super) fn lacks_give_back(&self, pool: &Pool, me: RegionId) -> bool {
+    pub(super) fn has_unapplied_give_back(&self, pool: &Pool, me: RegionId) -> bool {
         let mut short = self.by_policy.iter().filter(|(_, absent)| absent.levels() != [None; 2]);
         short.any(|(policy, _)| is_given_back(pool, *policy, me))
     }
@@ -168,7 +168,7 @@ impl AbsentLevels {
 
     /// Treats the stored note as read and empty. Call this when the store has lost its data.
     pub(super) fn clear_note(&mut self) {
-        (self.stored_note, self.upgraded_at) = (Some(LevelsAfterChange::default()), Micros::ZERO);
+        (self.stored_note, self.upgraded_at) = (Some(AbsentLevelsNote::default()), Micros::ZERO);
     }
 
     /// Reads the note that an earlier daemon left in the store. The limiter waits until that is done. Returns
@@ -180,7 +180,7 @@ impl AbsentLevels {
         match store.read_note().await {
             Ok(bytes) => {
                 let stored_note =
-                    self.stored_note.insert(LevelsAfterChange::decode(&bytes).unwrap_or_default());
+                    self.stored_note.insert(AbsentLevelsNote::decode(&bytes).unwrap_or_default());
                 self.upgraded_at = stored_note.upgraded_at.unwrap_or_else(|| upgraded_at(store));
             }
             Err(error) => quorate_logging::debug!(%error, "what an earlier daemon noted cannot be read yet"),
@@ -213,7 +213,7 @@ impl AbsentLevels {
     }
 }
 
-impl LevelsAfterChange {
+impl AbsentLevelsNote {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (levels, rest) = postcard::take_from_bytes(bytes).ok()?;
         let ((if_part_falls, upgraded_at), rest) =
@@ -291,7 +291,7 @@ mod tests {
     }
 
     fn restarted(note: &[u8]) -> AbsentLevels {
-        AbsentLevels { stored_note: LevelsAfterChange::decode(note), ..AbsentLevels::default() }
+        AbsentLevels { stored_note: AbsentLevelsNote::decode(note), ..AbsentLevels::default() }
     }
 
     #[tokio::test]

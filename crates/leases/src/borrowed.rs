@@ -64,7 +64,7 @@ pub struct BorrowedBucket {
     tracked_at: Micros,
     /// The quota tokens that the region gets without asking (its standing allotment) have been queued for
     /// writing to the store.
-    has_standing: bool,
+    has_queued_standing_allotment: bool,
     /// The bucket is to be dropped to save memory: see [`super::memory`].
     evicting: bool,
     /// When the lease loop next decides whether the bucket needs a lease request.
@@ -129,7 +129,7 @@ impl BorrowedBucket {
     /// one returns it. Replicas cannot write it by themselves.
     pub fn take_standing(&mut self, pool: &Pool, spec: &BucketSpec, me: RegionId) -> Option<LeaseUpdate> {
         let tokens = Some(self.standing(pool, spec, me).usable).filter(|tokens| tokens.is_positive())?;
-        let is_new = !std::mem::replace(&mut self.has_standing, true);
+        let is_new = !std::mem::replace(&mut self.has_queued_standing_allotment, true);
         is_new.then(|| LeaseUpdate { lease: Lease::standing(tokens), waited: None })
     }
 
@@ -202,7 +202,7 @@ impl Borrowed {
                 cause: None,
                 tracked_at: now,
                 evicting: false,
-                has_standing: false,
+                has_queued_standing_allotment: false,
                 wake: None,
                 install: None,
             })
@@ -212,7 +212,7 @@ impl Borrowed {
 
     /// Tracks a bucket that the pool knows but no local caller has used, and returns it. `None` if the
     /// limiter's demand table is full.
-    pub fn track_unflagged(
+    pub fn track_without_local_demand(
         &mut self,
         core: &Core,
         pool: &Pool,
@@ -227,7 +227,7 @@ impl Borrowed {
 
     /// Tracks those of `buckets` in which other regions need what this region holds, even without local
     /// demand.
-    pub(super) fn track_claimed(
+    pub(super) fn track_needed_elsewhere(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         buckets: &BTreeSet<BucketId>,
@@ -262,7 +262,7 @@ impl Borrowed {
                 .record(bucket, me)
                 .is_some_and(|own| own.push > 0 && (own.is_allotment() || own.turn_end().is_some()));
             if (is_claimed || is_pushed)
-                && let Some(tracked) = self.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
+                && let Some(tracked) = self.track_without_local_demand(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed
             {
                 tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);

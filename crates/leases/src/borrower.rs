@@ -62,7 +62,7 @@ const WAITING_POLL_GAP: Micros = Micros::millis(20);
 /// How often a bucket is considered just after a lease request was sent, while more callers may queue up and
 /// justify a larger request. It is short, because a full pool loses its refill until the larger request
 /// arrives.
-const CROWD_POLL_GAP: Micros = Micros::millis(10);
+const GROWING_QUEUE_POLL_GAP: Micros = Micros::millis(10);
 /// Callers keep waiting for a postponed lease request only if it leaves within this time.
 const POSTPONED_WAIT_MAX: Micros = Micros::millis(500);
 /// Requests that come after this much silence count as a new spike of demand, not as more of the previous
@@ -229,7 +229,7 @@ impl Borrower {
             is_used_since_request: self.is_used_since_request(),
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
-            insisting_cost: self.denials.as_ref().and_then(|denials| denials.insisting_cost(state.now)),
+            persistent_retry_cost: self.denials.as_ref().and_then(|denials| denials.persistent_retry_cost(state.now)),
             retry: self.retry(state.now),
             busy_for: self
                 .denials
@@ -299,7 +299,7 @@ impl Borrower {
         // Callers cannot wake the lease loop while it keeps requests waiting, so it must look by itself.
         let must_look =
             begins_insisting || advice.tokens_may_come || keeps_waiting && state.waiting().is_positive();
-        let gap = if self.exchange.was_just_sent(state) { CROWD_POLL_GAP } else { WAITING_POLL_GAP };
+        let gap = if self.exchange.was_just_sent(state) { GROWING_QUEUE_POLL_GAP } else { WAITING_POLL_GAP };
         let poll = must_look.then_some(state.now + gap);
         let forget = self.last_use() + FORGET_AFTER + Micros(1);
         // No event signals that a refund was lost on its way, or what waiting requests have spent, so set a
@@ -340,7 +340,7 @@ impl Borrower {
             }
         }
         let (Some(denials), Some(retry_by)) = (&mut self.denials, advice.retry_by) else { return false };
-        let insisted = denials.insisting_cost(state.now).is_some();
+        let insisted = denials.persistent_retry_cost(state.now).is_some();
         // A denial of less than a token stands for a debt: see `DemandSample::denied`.
         if is_denying && state.queued_max >= state.scale().one() {
             denials.add(self.demand.last(), state.queued_max, retry_by);
@@ -348,7 +348,7 @@ impl Borrower {
         if advice.awaits_turn {
             denials.await_turn(retry_by);
         }
-        !insisted && denials.insisting_cost(state.now).is_some()
+        !insisted && denials.persistent_retry_cost(state.now).is_some()
     }
 
     /// The next request's sequence number. After `prepare`, the store must reject leases with a smaller one.
@@ -451,7 +451,7 @@ impl Borrower {
     /// Whether callers may have spent or refunded what the pool has not heard of.
     #[must_use]
     pub fn may_have_unreported(&self) -> bool {
-        let is_unreported = self.unanswered().is_some() || self.exchange.awaited_cost().is_positive();
+        let is_unreported = self.unanswered().is_some() || self.exchange.cost_waiting_at_request().is_positive();
         self.doubts_level || self.is_used_since_request() || is_unreported
     }
 

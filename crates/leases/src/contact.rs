@@ -41,7 +41,7 @@ pub(super) struct LogContact {
     in_flight: Vec<Micros>,
     /// When a proposal was last found to be late.
     late: LastOccurrence,
-    /// A lease request has ended without an answer, and [`Self::finds_late`] has not reported that yet.
+    /// A lease request has ended without an answer, and [`Self::finds_late_proposal`] has not reported that yet.
     has_lost_request: bool,
     term: Option<u64>,
     /// After an orderly change of leader, the wait for an answer counts only from this time.
@@ -108,7 +108,7 @@ impl LogContact {
     }
 
     /// Whether a proposal is late now. Call this regularly.
-    pub(super) fn finds_late(&mut self, now: Micros) -> bool {
+    pub(super) fn finds_late_proposal(&mut self, now: Micros) -> bool {
         if self.cut_off_at().is_some_and(|at| at + SLOW_SILENCE_MAX <= now) {
             self.forget_slowness();
         }

@@ -44,7 +44,7 @@ pub(super) struct BatchPlanner<'a> {
     raft_time: Micros,
     rtt: Micros,
     /// The store may have dropped leases that were requested before this Raft time.
-    doubted_before: Micros,
+    leases_doubted_before: Micros,
 }
 
 /// The result of considering one bucket.
@@ -62,7 +62,7 @@ impl<'a> BatchPlanner<'a> {
         resets: &'a Resets,
         memory: &'a LedgerMemory,
         rtt: Micros,
-        doubted_before: Micros,
+        leases_doubted_before: Micros,
         now: Micros,
     ) -> Self {
         let (core, joined, has_started) = (&**region.core(), region.joined(), region.has_dataset_started());
@@ -82,7 +82,7 @@ impl<'a> BatchPlanner<'a> {
             store_now,
             raft_time,
             rtt,
-            doubted_before,
+            leases_doubted_before,
         }
     }
 
@@ -238,7 +238,7 @@ impl<'a> BatchPlanner<'a> {
             window: tracked.demand.window,
             kind: spec.kind,
             region: me,
-            share: spec.share_if(self.has_started),
+            share: spec.reserve_if_started(self.has_started),
             now,
             level: tracked.level(spec, self.store_now, now) - spec.overdraft + pending_fill,
             overdraft: spec.overdraft,
@@ -247,9 +247,9 @@ impl<'a> BatchPlanner<'a> {
             queued_max: tracked.borrower.largest_cost().min(largest_unfit).min(queued),
             rtt: self.rtt,
             stamp_age: raft_time - pool.raft_time(),
-            doubted_before: self.doubted_before,
+            leases_doubted_before: self.leases_doubted_before,
             is_cut_off: self.core.link().is_cut_off(),
-            saves_ledgers: self.memory.is_short(),
+            is_short_of_ledgers: self.memory.is_short(),
         };
         let decision = tracked.borrower.consider(&state);
         quorate_logging::trace!(%bucket, region = me.0, level = ?state.level, ?sample, ?decision, "considered");

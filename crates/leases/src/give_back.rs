@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 const RETRY_AFTER: Micros = Micros::seconds(2);
 /// How long a Raft follower waits for the leader to propose giving tokens back, before it does so itself. The
 /// leader may be waiting for its own store.
-const FOLLOWERS_AFTER: Micros = Micros::seconds(4);
+const FOLLOWER_PROPOSES_AFTER: Micros = Micros::seconds(4);
 
 /// Proposes to give withheld tokens back to the policies that need no operator for that.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl AutomaticGiveBack {
             self.due_since = None;
             return None;
         };
-        if now < *self.due_since.get_or_insert(now) + FOLLOWERS_AFTER && !region.raft().is_leader() {
+        if now < *self.due_since.get_or_insert(now) + FOLLOWER_PROPOSES_AFTER && !region.raft().is_leader() {
             return None;
         }
         self.proposed.set(now);

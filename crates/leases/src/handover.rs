@@ -28,9 +28,9 @@ const STALL_TIMEOUT: Micros = Micros::seconds(2);
 /// Takes over the leases of earlier daemons, once in each epoch. It holds the epoch in which that was last
 /// done.
 #[derive(Debug, Default)]
-pub(super) struct Resumption(Option<u64>);
+pub(super) struct LeaseResumption(Option<u64>);
 
-impl Resumption {
+impl LeaseResumption {
     /// Resumes the timed leases of earlier daemons, once the pool knows that the store has kept its data.
     pub(super) fn run(&mut self, region: &Region<impl Log, impl RegionStore>, borrowed: &mut Borrowed) {
         let Some((me, epoch)) = region.joined().filter(|_| self.0 != region.epoch()) else { return };
@@ -40,7 +40,7 @@ impl Resumption {
         }
         self.0 = Some(epoch);
         for (bucket, policy) in pool.resumable_leases(me) {
-            let Some(tracked) = borrowed.track_unflagged(region.core(), &pool, me, (policy, bucket), now)
+            let Some(tracked) = borrowed.track_without_local_demand(region.core(), &pool, me, (policy, bucket), now)
             else {
                 continue;
             };

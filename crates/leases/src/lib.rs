@@ -69,4 +69,4 @@ mod slowed;
 mod spec;
 mod sweep;
 
-pub use run::{LATE_LINE, LeaseLoop, LoopProgress};
+pub use run::{LATE_LEASE_LOG_MESSAGE, LeaseLoop, LoopProgress};

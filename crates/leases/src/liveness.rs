@@ -28,15 +28,15 @@ pub(super) struct LivenessRenewals {
     /// After a failed write to the store, the time of the next attempt.
     write_at: Micros,
     /// The Raft time of the last gap in the liveness. The store may have dropped leases requested before it.
-    doubted_before: Micros,
+    leases_doubted_before: Micros,
     /// When the last renewal that has committed was sent.
     renewed_at: Option<Micros>,
 }
 
 impl LivenessRenewals {
     pub(super) fn new(length: Micros) -> Self {
-        let (unanswered, proposed_at, stored, write_at, doubted_before, renewed_at) = Default::default();
-        Self { length, unanswered, proposed_at, stored, write_at, doubted_before, renewed_at }
+        let (unanswered, proposed_at, stored, write_at, leases_doubted_before, renewed_at) = Default::default();
+        Self { length, unanswered, proposed_at, stored, write_at, leases_doubted_before, renewed_at }
     }
 
     /// Starts over under a new session.
@@ -55,9 +55,9 @@ impl LivenessRenewals {
     }
 
     /// The Raft time before which requested leases may be gone from the store: see
-    /// [`BorrowerInput::doubted_before`](super::borrower::BorrowerInput::doubted_before).
-    pub(super) fn doubted_before(&self) -> Micros {
-        self.doubted_before
+    /// [`BorrowerInput::leases_doubted_before`](super::borrower::BorrowerInput::leases_doubted_before).
+    pub(super) fn leases_doubted_before(&self) -> Micros {
+        self.leases_doubted_before
     }
 
     /// The last time at which the region's epoch was certainly still current, so that no other daemon had
@@ -120,7 +120,7 @@ impl LivenessRenewals {
         // An earlier daemon may have been away for longer than its last renewal lasted.
         let had_gap = before.is_none_or(|before| before.until <= written_at);
         if had_gap {
-            self.doubted_before = raft_time;
+            self.leases_doubted_before = raft_time;
         }
         before.is_some_and(|before| had_gap || before.incarnation != granted.incarnation)
     }

@@ -39,9 +39,9 @@ pub(super) fn read_withheld(region: &Region<impl Log, impl RegionStore>) -> Opti
 /// By policy id: the last cluster time at which the lease loop saw the regions' shares of its limit change.
 /// The pool does not record when such a change has finished.
 #[derive(Debug, Default)]
-pub(super) struct MoveTimes(BTreeMap<u32, Micros>);
+pub(super) struct ShareChangeTimes(BTreeMap<u32, Micros>);
 
-impl MoveTimes {
+impl ShareChangeTimes {
     /// For each policy whose customers' limits have been divided anew among the regions: its id, the tokens
     /// withheld for that, and the whole limit. See [`Pool::customer_tokens_lost_to_moves`].
     fn lacking(&mut self, pool: &Pool, now: Micros) -> Vec<(u32, Tokens, Tokens)> {
@@ -55,7 +55,7 @@ impl MoveTimes {
 pub(super) fn publish(
     region: &Region<impl Log, impl RegionStore>,
     withheld: Option<&Withheld>,
-    moves: &mut MoveTimes,
+    moves: &mut ShareChangeTimes,
     now: Micros,
 ) {
     let (Some(me), Some(session)) = (region.id(), region.session()) else { return };

@@ -34,9 +34,9 @@ const MAINTENANCE_PERCENT: usize = 80;
 const WARNING_PERCENT: usize = 98;
 /// Once the ledgers' memory is full, customers' additional keys may still open one new ledger per this many
 /// existing ones. That ends when ledgers take twice their memory.
-const BEYOND_CAP_ONE_IN: usize = 4;
+const LEDGERS_PER_EXTRA_LEDGER: usize = 4;
 /// How long a ledger without a window counts against the room that is allowed beyond the memory cap.
-const LEDGER_LASTS: Micros = Micros::seconds(3_600);
+const EXTRA_LEDGER_COUNTS_FOR: Micros = Micros::seconds(3_600);
 
 /// The memory use of ledgers and tracked buckets, as of the last check.
 #[derive(Debug, Default)]
@@ -76,9 +76,9 @@ impl LedgerMemory {
             Tenant::Stranger => false,
             Tenant::Customer => true,
             Tenant::FurtherKey(customer) => {
-                let size = if self.percent < 200 { pool.ledgers().count() / BEYOND_CAP_ONE_IN } else { 0 };
+                let size = if self.percent < 200 { pool.ledgers().count() / LEDGERS_PER_EXTRA_LEDGER } else { 0 };
                 let lasts =
-                    tracked.demand.window.zip(time).map_or(LEDGER_LASTS, |(window, now)| window.end - now);
+                    tracked.demand.window.zip(time).map_or(EXTRA_LEDGER_COUNTS_FOR, |(window, now)| window.end - now);
                 tracked.has_room =
                     self.beyond_cap.take((customer, policy), size, lasts, clock::now()).is_ok();
                 tracked.has_room

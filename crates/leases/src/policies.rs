@@ -35,13 +35,13 @@ pub(super) struct PolicyActivation {
     was_settling: bool,
     /// Some of the region's shares are capped in all windows, because the pool does not yet know which
     /// windows a policy change affects.
-    has_open_caps: bool,
+    has_unsettled_share_caps: bool,
     /// When reading the pool's policies last changed the active ones.
     activated: LastOccurrence,
     acknowledged: LastOccurrence,
     /// When the region last acknowledged that it has reduced the parts of leases that it keeps in a
     /// partition.
-    kept_acknowledged: LastOccurrence,
+    kept_parts_acknowledged: LastOccurrence,
     absent: AbsentLevels,
 }
 
@@ -65,7 +65,7 @@ impl PolicyActivation {
     /// Refreshes the active policies while a change is taking effect, and once more at the end. The reserve
     /// that the region may use grows with Raft time meanwhile.
     pub(super) fn follow_settling(&mut self, region: &Region<impl Log, impl RegionStore>) {
-        let is_settling = self.version > 0 && (self.has_open_caps || !region.pool().is_settled());
+        let is_settling = self.version > 0 && (self.has_unsettled_share_caps || !region.pool().is_settled());
         if std::mem::replace(&mut self.was_settling, is_settling) || is_settling {
             self.refresh(region);
         }
@@ -117,7 +117,7 @@ impl PolicyActivation {
         let raft_time = region.raft_time(&pool, clock::now());
         let shares = RegionShares { pool: &pool, me, raft_time, cluster_time: core.time().now() };
         core.metrics().customers.set(i64::try_from(pool.customers().size()).unwrap_or(i64::MAX));
-        let is_current = shares.are_in(&before) && !self.absent.lacks_give_back(&pool, me);
+        let is_current = shares.are_in(&before) && !self.absent.has_unapplied_give_back(&pool, me);
         if (before.version, before.awaits_store) == (version, awaits_store) && is_current {
             if before.customers.customer_map.revision() != pool.customers().revision() {
                 if before.customers.customer_map.adjusted() < OVERRIDES_MAX
@@ -202,7 +202,7 @@ impl PolicyActivation {
             active.previous_share.is_some_and(|(before, _)| before == Micros::MAX)
                 || active.past.largest_share.is_some_and(|(until, _)| until == WindowsUntil::Unsettled)
         };
-        self.has_open_caps = next.policies().any(is_open)
+        self.has_unsettled_share_caps = next.policies().any(is_open)
             || next.customers.layouts.values().any(Layouts::is_changing)
             || next.customers.schedules.values().any(|schedule| schedule.awaited_version().is_some());
         self.version = next.version;
@@ -221,7 +221,7 @@ impl PolicyActivation {
         let may_be_in_flight = self.activated.is_within(IN_FLIGHT_MAX, now) && !planted(Bug::AckAtOnce);
         let is_enforced = region.core().replicas().has_enforced_version(version, region.session())
             || planted(Bug::AckBeforeFence);
-        let is_ready = !may_be_in_flight && is_enforced && sweep.has_fitted(version);
+        let is_ready = !may_be_in_flight && is_enforced && sweep.have_leases_shrunk_to(version);
         let is_awaited =
             |pool: &Pool| pool.version() == version && pool.unacked(version).any(|late| late == me);
         if !is_ready || !is_awaited(&region.pool()) || !self.acknowledged.retry(now) {
@@ -238,14 +238,14 @@ impl PolicyActivation {
     /// Acknowledges that the region has reduced the parts of its leases that it may use in a partition. A
     /// standby never does so. A member waits until the store's current data has started, since a standby on a
     /// replaced Redis primary may still use the former parts.
-    pub(super) fn acknowledge_kept(
+    pub(super) fn acknowledge_kept_parts(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         now: Micros,
     ) -> Option<Op> {
         let (me, epoch) = region.joined()?;
         let reductions = region.pool().reductions_to_ack(me)?;
-        if region.is_standby() || !region.has_dataset_started() || !self.kept_acknowledged.retry(now) {
+        if region.is_standby() || !region.has_dataset_started() || !self.kept_parts_acknowledged.retry(now) {
             return None;
         }
         Some(Op::AckKept(AckKept { region: me, epoch, reductions, reached: region.core().time().reached() }))

@@ -170,7 +170,7 @@ impl ProposalBatch {
                 window_start: tracked.demand.window.map_or(Micros::ZERO, |window| window.start),
                 keeping,
                 held_in,
-                share: spec.share_if(has_started),
+                share: spec.reserve_if_started(has_started),
                 overdraft: spec.overdraft,
                 now,
                 store_now,

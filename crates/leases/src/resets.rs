@@ -336,7 +336,7 @@ impl DueReset {
         if view.is_none_or(|view| !view.overdrawn || !view.unspent_here.is_positive()) {
             return true;
         }
-        borrowed.track_claimed(region, &[self.bucket].into());
+        borrowed.track_needed_elsewhere(region, &[self.bucket].into());
         borrowed.wake(self.bucket, clock::now() + RECHECK_AFTER);
         false
     }
@@ -451,7 +451,7 @@ impl DueReset {
             && pool.leases_rate(self.policy)
             && let Some(me) = region.id()
             && let Some(tracked) =
-                borrowed.track_unflagged(region.core(), &pool, me, (self.policy, self.bucket), clock::now())
+                borrowed.track_without_local_demand(region.core(), &pool, me, (self.policy, self.bucket), clock::now())
         {
             tracked.borrower.add_refund(overflow);
         }
@@ -466,7 +466,7 @@ impl DueReset {
             && pool.leases_rate(self.policy)
             && let Some(me) = region.id()
             && let Some(tracked) =
-                borrowed.track_unflagged(region.core(), &pool, me, (self.policy, self.bucket), now)
+                borrowed.track_without_local_demand(region.core(), &pool, me, (self.policy, self.bucket), now)
         {
             tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             borrowed.wake(self.bucket, now);
@@ -487,7 +487,7 @@ impl DueReset {
         if let Some(me) = region.id().filter(|me| slides || has_lease(*me)) {
             // The pool's record no longer shows what the region has.
             let tracked =
-                borrowed.track_unflagged(region.core(), &region.pool(), me, (self.policy, key), clock::now());
+                borrowed.track_without_local_demand(region.core(), &region.pool(), me, (self.policy, key), clock::now());
             if let Some(tracked) = tracked.filter(|_| slides || self.correction.is_some()) {
                 tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }

@@ -9,11 +9,11 @@ use super::demand::BatchPlanner;
 use super::drain::{self, Drain};
 use super::expiries::ExpiryReadings;
 use super::give_back::AutomaticGiveBack;
-use super::handover::{LastRenewals, Resumption};
+use super::handover::{LastRenewals, LeaseResumption};
 use super::install::{self, Installer};
 use super::leader::LeaderDuties;
 use super::liveness::LivenessRenewals;
-use super::losses::{self, MoveTimes};
+use super::losses::{self, ShareChangeTimes};
 use super::memory::LedgerMemory;
 use super::offer::StandbyOffer;
 use super::overuse::OveruseSearch;
@@ -51,7 +51,7 @@ use tokio::time::sleep;
 const FOUNDING_GRACE: Micros = Micros::seconds(2);
 
 /// The log message of a region whose lease requests begin to be answered late.
-pub const LATE_LINE: &str =
+pub const LATE_LEASE_LOG_MESSAGE: &str =
     "a lease request is late, so policies with `on_partition: local`, if any, are decided alone";
 
 /// The lease loop's condition, for readiness and health.
@@ -96,13 +96,13 @@ pub struct LeaseLoop<L, S> {
     memory: LedgerMemory,
     resets: Resets,
     clock_reports: ClockReports,
-    resumption: Resumption,
+    resumption: LeaseResumption,
     leader: LeaderDuties,
     give_back: AutomaticGiveBack,
     /// When the region last had no policies, because the cluster was not founded or had not added it.
-    last_unfounded: LastOccurrence,
+    last_without_policies: LastOccurrence,
     last_losses_check: LastOccurrence,
-    moves: MoveTimes,
+    moves: ShareChangeTimes,
     debts: DebtPublisher,
     /// The windows whose spending the region does not know after a data loss, as the pool recorded them at
     /// the last check.
@@ -145,12 +145,12 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             memory: LedgerMemory::default(),
             resets: Resets::default(),
             clock_reports: ClockReports::default(),
-            resumption: Resumption::default(),
+            resumption: LeaseResumption::default(),
             leader: LeaderDuties::default(),
             give_back: AutomaticGiveBack::default(),
-            last_unfounded: LastOccurrence::default(),
+            last_without_policies: LastOccurrence::default(),
             last_losses_check: LastOccurrence::default(),
-            moves: MoveTimes::default(),
+            moves: ShareChangeTimes::default(),
             debts: DebtPublisher::default(),
             gaps: None,
             last_hand_back: LastOccurrence::default(),
@@ -321,10 +321,10 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
                 self.policies.read(region);
             }
             let plans = {
-                let (pool, rtt, doubted_before) =
-                    (region.pool(), self.installer.rtt(), self.liveness.doubted_before());
+                let (pool, rtt, leases_doubted_before) =
+                    (region.pool(), self.installer.rtt(), self.liveness.leases_doubted_before());
                 let planner =
-                    BatchPlanner::new(region, &pool, &self.resets, &self.memory, rtt, doubted_before, now);
+                    BatchPlanner::new(region, &pool, &self.resets, &self.memory, rtt, leases_doubted_before, now);
                 planner.plan(&mut self.borrowed, batch)
             };
             if !plans.is_empty() {
@@ -342,7 +342,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     fn finds_outage(&self, now: Micros) -> bool {
         let is_silent = self.proposals.contact().cut_off_at().is_some_and(|at| at <= now);
         let is_partitioned =
-            self.region.core().link().is_pool_stale() && !self.last_unfounded.is_within(FOUNDING_GRACE, now);
+            self.region.core().link().is_pool_stale() && !self.last_without_policies.is_within(FOUNDING_GRACE, now);
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
@@ -351,7 +351,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let faults = self.region.core().faults();
         self.proposals.contact().follow_term(self.region.raft().term(), faults.link().is_cut_off(), now);
         if self.policies.version() == 0 {
-            self.last_unfounded.set(now);
+            self.last_without_policies.set(now);
             self.proposals.contact().forget_slowness();
         }
         let is_cut_off = self.finds_outage(now);
@@ -359,13 +359,13 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             self.borrowed.wake_unreported(now);
         }
         faults.set_cut_off(is_cut_off);
-        if self.proposals.contact().finds_late(now) {
+        if self.proposals.contact().finds_late_proposal(now) {
             faults.note_slowness();
         }
         let is_slow = self.proposals.contact().is_slow(now);
         if self.progress.borrow().is_slow != is_slow {
             if is_slow {
-                quorate_logging::info!("{LATE_LINE}");
+                quorate_logging::info!("{LATE_LEASE_LOG_MESSAGE}");
             }
             self.publish_progress();
         }
@@ -399,7 +399,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// updates the store.
     async fn run_parts(&mut self) {
         let now = clock::now();
-        if self.region.has_other_node() || self.policies.await_replicas(self.region.core()) {
+        if self.region.has_node_id_changed() || self.policies.await_replicas(self.region.core()) {
             self.read_policies();
         }
         self.policies.follow_settling(&self.region);
@@ -429,7 +429,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if !region.core().active().is_closed || self.accounting.has_reported_all(region, now).await {
             ops.extend(self.policies.acknowledge(region, &self.sweep, now).await);
         }
-        ops.extend(self.policies.acknowledge_kept(region, now));
+        ops.extend(self.policies.acknowledge_kept_parts(region, now));
         ops.extend(self.resets.confirm(region, borrowed, &mut self.installer, now).await);
         ops.extend(Some(region.core().resizes().take()).filter(|due| !due.is_empty()).map(Op::Resize));
         ops.extend(self.pauses.next(region));
@@ -469,7 +469,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             changes.records.iter().map(|(_, bucket)| *bucket).collect()
         };
         self.debts.follow(&self.region, changes);
-        self.borrowed.track_claimed(&self.region, &buckets);
+        self.borrowed.track_needed_elsewhere(&self.region, &buckets);
         self.installer.read_records(&self.region, &mut self.borrowed, buckets);
     }
 
@@ -531,7 +531,7 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         let next = LoopProgress {
             policies,
             epoch,
-            is_filling: self.joining.may_become_full(&self.region),
+            is_filling: self.joining.awaits_marking_buckets_full(&self.region),
             lacks_memory: self.memory.is_lacking(),
             is_slow,
             has_standby: self.offer.has_standby(&self.region),

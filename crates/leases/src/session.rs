@@ -109,7 +109,7 @@ impl Joining {
         let ((me, _), session, store) = (region.joined()?, region.session()?, region.store());
         let known = {
             let pool = region.pool();
-            (pool.cluster().can_lease() && pool.cluster().knows_dataset(me) && !self.may_become_full(region))
+            (pool.cluster().can_lease() && pool.cluster().knows_dataset(me) && !self.awaits_marking_buckets_full(region))
                 .then(|| pool.cluster().gaps(me))?
         };
         let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
@@ -131,7 +131,7 @@ impl Joining {
     }
 
     /// Whether the region has joined for the first time, and its buckets are still empty.
-    pub(super) fn may_become_full(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
+    pub(super) fn awaits_marking_buckets_full(&self, region: &Region<impl Log, impl RegionStore>) -> bool {
         region.epoch() == Some(1)
             && !self.marked_full
             && region.session().is_some_and(|session| !session.kept)

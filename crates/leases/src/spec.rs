@@ -49,7 +49,7 @@ impl BucketSpec {
 
     /// The reserve to plan with. A token bucket has none until the region may spend from the store's current
     /// data (`has_started`).
-    pub fn share_if(&self, has_started: bool) -> Share {
+    pub fn reserve_if_started(&self, has_started: bool) -> Share {
         if has_started || self.kind != LeaseKind::Rate { self.share } else { Share::default() }
     }
 

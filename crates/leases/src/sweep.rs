@@ -42,9 +42,9 @@ const GAP_IDLE: Micros = Micros::seconds(1);
 /// The time between two steps while memory is short.
 const GAP_SHORT_OF_MEMORY: Micros = Micros::millis(200);
 /// The time between two steps while leases must shrink to a lowered limit.
-const GAP_FITTING: Micros = Micros::millis(10);
+const STEP_GAP_WHILE_SHRINKING: Micros = Micros::millis(10);
 /// When memory is short, the sweep returns one in this many leases of each page, the oldest first.
-const RETURNED_ONE_IN: usize = 4;
+const LEASES_PER_RETURNED_LEASE: usize = 4;
 /// A lease that was requested within this time is not returned to save memory.
 const RETURNED_AGE_MIN: Micros = Micros::seconds(30);
 /// How long an idle lease of a long sliding window stays after the window has passed.
@@ -134,7 +134,7 @@ impl Sweep {
         };
         let is_short = memory.is_short() || core.new_buckets().is_nearly_full();
         for (bucket, policy, maintenance) in self.step(&pool, (me, region.failovers()), is_short, now) {
-            let tracked = borrowed.track_unflagged(core, &pool, me, (policy, bucket), now);
+            let tracked = borrowed.track_without_local_demand(core, &pool, me, (policy, bucket), now);
             if let Some(tracked) = tracked.filter(|tracked| !tracked.borrower.awaits_answer(now)) {
                 tracked.borrower.schedule_maintenance(maintenance);
             }
@@ -161,7 +161,7 @@ impl Sweep {
     }
 
     /// Whether a whole pass has found that the region's leases fit `version`.
-    pub(super) fn has_fitted(&self, version: u64) -> bool {
+    pub(super) fn have_leases_shrunk_to(&self, version: u64) -> bool {
         self.version == version
             && (self.fitting.as_ref().is_none_or(|fitting| fitting.changed_at.is_none())
                 || planted(Bug::AckBeforeShrinking))
@@ -182,7 +182,7 @@ impl Sweep {
         if self.fitting.is_none() && self.seeks_overdrawn {
             let page: Vec<_> = pool.ledgers().buckets_after(self.after).take(PAGE).collect();
             self.after = page.get(PAGE - 1).map(|(bucket, _)| *bucket);
-            (self.seeks_overdrawn, self.next_at) = (self.after.is_some(), now + GAP_FITTING);
+            (self.seeks_overdrawn, self.next_at) = (self.after.is_some(), now + STEP_GAP_WHILE_SHRINKING);
             let overdrawn = page.into_iter().filter(|&(bucket, policy)| {
                 pool.overdrawn_window(policy, bucket).is_some() || pool.has_overdrawn_slots(policy, bucket)
             });
@@ -201,7 +201,7 @@ impl Sweep {
                 self.fitting = None;
             }
             // Pause longer between passes, so that one pass's answers are in before the next.
-            (MaintenanceRequest::Renew, if self.after.is_some() { GAP_FITTING } else { GAP_SHORT_OF_MEMORY })
+            (MaintenanceRequest::Renew, if self.after.is_some() { STEP_GAP_WHILE_SHRINKING } else { GAP_SHORT_OF_MEMORY })
         } else if is_short_of_memory {
             // A customer's own lease is returned only if it would be without the lack of memory too.
             leases.retain(|(bucket, lease)| {
@@ -209,7 +209,7 @@ impl Sweep {
                     || routine_maintenance(lease, pool.raft_time()) == Some(MaintenanceRequest::Return)
             });
             leases.sort_unstable_by_key(|(bucket, lease)| (lease.requested_at, *bucket));
-            leases.truncate(leases.len().div_ceil(RETURNED_ONE_IN));
+            leases.truncate(leases.len().div_ceil(LEASES_PER_RETURNED_LEASE));
             leases.retain(|(_, lease)| lease.requested_at + RETURNED_AGE_MIN < pool.raft_time());
             (MaintenanceRequest::Return, GAP_SHORT_OF_MEMORY)
         } else {

@@ -144,7 +144,7 @@ impl<L: Log, S: RegionStore> Region<L, S> {
 
     /// Whether the daemon's Raft node id has changed since `read_id`, as when peers report the region as
     /// removed.
-    pub fn has_other_node(&self) -> bool {
+    pub fn has_node_id_changed(&self) -> bool {
         self.raft.node_id() != self.node
     }
 

@@ -2,7 +2,7 @@
 //! from the policies.
 //!
 //! The store holds the customers in *pieces*, each for a range of ids, and a [`PieceIndex`] with their
-//! digests. The *bulletin*, the member's periodic message to its replicas, has the [`RecentChanges`]. So a
+//! digests. The *bulletin*, the member's periodic message to its replicas, has the [`RecentCustomerChanges`]. So a
 //! replica that keeps up reads nothing else. A replica that starts, has missed changes or has a new member
 //! reads the index, and then the pieces that it lacks.
 
@@ -24,7 +24,7 @@ fn digest(piece: &[u8]) -> Digest {
 /// The digest of each stored piece of the customer table, at one revision. It is written after those pieces.
 #[derive(Debug, Serialize, Deserialize)]
 struct PieceIndex {
-    /// The nonce of the member's store session: see [`RecentChanges::session`].
+    /// The nonce of the member's store session: see [`RecentCustomerChanges::session`].
     session: u64,
     outline: CustomersHeader,
     digests: Vec<Digest>,
@@ -32,7 +32,7 @@ struct PieceIndex {
 
 /// The latest changes to the customers, as the member's periodic message to its replicas carries them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct RecentChanges {
+pub(super) struct RecentCustomerChanges {
     /// The nonce of the member's store session. After a restore from a backup, a new session may have
     /// different customers under the same revision numbers.
     session: u64,
@@ -43,7 +43,7 @@ pub(super) struct RecentChanges {
     changes: Vec<EntryChange>,
 }
 
-impl RecentChanges {
+impl RecentCustomerChanges {
     /// The revision after the last change.
     fn revision(&self) -> u64 {
         self.since.saturating_add(u64::try_from(self.changes.len()).unwrap_or(0))

@@ -61,14 +61,14 @@ pub(super) struct Edition {
 
 /// The changes to customers since a set of policies was published with all customers included.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct LaterChanges {
+pub(super) struct CustomerChangesSinceEdition {
     pub edition: u64,
     /// The customers' revision in that edition.
     pub since: u64,
     pub changes: Vec<EntryChange>,
 }
 
-impl LaterChanges {
+impl CustomerChangesSinceEdition {
     /// Applies the changes that `active` lacks, if its policies are the edition that they follow. Returns
     /// whether there were any.
     pub fn apply_to(&self, active: &mut ActivePolicies) -> bool {
@@ -170,7 +170,7 @@ impl Edition {
     }
 
     /// Makes this edition the replica's active policies, with the `later` changes of customers.
-    pub fn adopt(self, later: &LaterChanges, core: &Core, clock: SharedClock) {
+    pub fn adopt(self, later: &CustomerChangesSinceEdition, core: &Core, clock: SharedClock) {
         let metrics = core.metrics();
         let before = core.active();
         let ids: BTreeSet<u32> = self.policies.iter().map(|p| p.id).collect();

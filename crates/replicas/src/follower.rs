@@ -5,8 +5,8 @@
 //! a *gate* (the editions that the store still accepts). A *dataset* is the store's data since it was last
 //! empty.
 
-use super::customers::{CustomersReader, RecentChanges};
-use super::edition::{Edition, LaterChanges};
+use super::customers::{CustomersReader, RecentCustomerChanges};
+use super::edition::{Edition, CustomerChangesSinceEdition};
 use super::liveness_socket::LivenessSocket;
 use super::messages::{
     Bulletin, Debt, PUBLISH_PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode,
@@ -257,7 +257,7 @@ impl<S: ReplicaLink> Follower<S> {
         let mut gate = publication.gate;
         let mut read = None;
         if let Some(gate) = &mut gate {
-            let (mut later, mut recent) = (LaterChanges::default(), None);
+            let (mut later, mut recent) = (CustomerChangesSinceEdition::default(), None);
             if let Some(mut bulletin) = decode::<Bulletin>(&publication.bulletin) {
                 (later, recent) = (std::mem::take(&mut bulletin.customers), bulletin.recent_customers.take());
                 self.apply(bulletin, (shared.now() - gate.published_at).or_zero(), shared);
@@ -285,7 +285,7 @@ impl<S: ReplicaLink> Follower<S> {
         Ok(())
     }
 
-    async fn read_customers(&self, customers: &mut Option<CustomersReader>, recent: Option<RecentChanges>) {
+    async fn read_customers(&self, customers: &mut Option<CustomersReader>, recent: Option<RecentCustomerChanges>) {
         let Some(recent) = recent else {
             *customers = None;
             return;
@@ -309,7 +309,7 @@ impl<S: ReplicaLink> Follower<S> {
     fn adopt(
         &self,
         edition: &[u8],
-        (later, customers): (&LaterChanges, &mut Option<CustomersReader>),
+        (later, customers): (&CustomerChangesSinceEdition, &mut Option<CustomersReader>),
         newest: u64,
         shared: SharedClock,
     ) -> Option<(u64, Option<&'static str>)> {

@@ -40,7 +40,7 @@ impl ReplicaHistory {
 }
 
 /// Durable storage for the [`ReplicaHistory`], which says whether the region has or had replicas.
-pub trait HistoryFile: Send + Sync + 'static {
+pub trait ReplicaHistoryFile: Send + Sync + 'static {
     fn read(&self) -> ReplicaHistory;
 
     /// Saves whether the region has or had replicas. Returns once that would survive a power failure.
@@ -58,7 +58,7 @@ impl HistoryOnDisk {
     }
 }
 
-impl HistoryFile for HistoryOnDisk {
+impl ReplicaHistoryFile for HistoryOnDisk {
     /// A damaged or unreadable file counts as [`ReplicaHistory::Standby`], which is always safe.
     fn read(&self) -> ReplicaHistory {
         match std::fs::read_to_string(self.0.join(FILE)) {

@@ -1,7 +1,7 @@
 //! The *host*: the task by which a region's main daemon (the *member*) serves its replicas, the other daemons
 //! on the same Redis. Without replicas it only looks for them, once a second.
 
-use super::history::HistoryFile;
+use super::history::ReplicaHistoryFile;
 use super::inbox;
 use super::messages::PUBLISH_PERIOD;
 use super::publisher::{HostConfig, Publisher};
@@ -20,7 +20,7 @@ const STOPPING_WITHIN: Micros = Micros::millis(800);
 /// Publishes the member's policies for its replicas, and passes their demand to the lease loop.
 pub struct Host<S, H>(Publisher<S, H>);
 
-impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
+impl<S: ReplicaLink, H: ReplicaHistoryFile> Host<S, H> {
     /// Call this before the lease loop runs or a request is decided. It tells the store, the limiter and the
     /// accounts of `split` quotas whether the region has had replicas.
     pub fn new(
@@ -51,7 +51,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
             let publish = async {
                 let mut asked_at = None;
                 while core.replicas().are_expected() {
-                    if publisher.config.usage.is_departure_asked() {
+                    if publisher.config.usage.is_replica_stop_queried() {
                         answer_stop(&mut publisher, *asked_at.get_or_insert_with(clock::now)).await;
                     }
                     if let Err(error) = publisher.step().await {
@@ -74,7 +74,7 @@ impl<S: ReplicaLink, H: HistoryFile> Host<S, H> {
 
 /// Tells a stopping member's lease loop whether the replicas have stopped too. It does not answer yet while
 /// some are about to stop. If all have stopped, this never returns.
-async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFile>, asked_at: Micros) {
+async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl ReplicaHistoryFile>, asked_at: Micros) {
     let (store, roster) = (publisher.store.clone(), Arc::clone(&publisher.roster));
     let usage = Arc::clone(&publisher.config.usage);
     let are_gone =
@@ -82,13 +82,13 @@ async fn answer_stop(publisher: &mut Publisher<impl ReplicaLink, impl HistoryFil
     if are_gone().await {
         // Check again, since a replica may have started meanwhile.
         let are_gone = publisher.withdraw().await && are_gone().await;
-        usage.answer_departure(are_gone);
+        usage.answer_replica_stop_query(are_gone);
         if are_gone {
             std::future::pending::<()>().await;
         }
     } else if clock::now() >= asked_at + STOPPING_WITHIN
         && roster.list().iter().all(|replica| replica.is_ready)
     {
-        usage.answer_departure(false);
+        usage.answer_replica_stop_query(false);
     }
 }

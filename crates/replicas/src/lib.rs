@@ -33,10 +33,10 @@ mod unbilled;
 mod usage_watermark;
 
 pub use follower::{Follower, ReplicaIdentity};
-pub use history::{HistoryFile, HistoryOnDisk, ReplicaHistory};
+pub use history::{ReplicaHistoryFile, HistoryOnDisk, ReplicaHistory};
 pub use host::Host;
 pub use liveness_socket::LivenessSocket;
 pub use publisher::HostConfig;
 pub use roster::{KnownReplica, Roster, take_outcomes};
 pub use store::ReplicaStore;
-pub use takeover_monitor::{StandbyAction, StandbyHistory, TakeoverMonitor};
+pub use takeover_monitor::{StandbyAction, StandbyReplicaHistory, TakeoverMonitor};

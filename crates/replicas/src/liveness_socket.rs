@@ -49,7 +49,7 @@ fn own_host() -> Option<u64> {
 }
 
 /// Whether two replicas have the same host name and address, so that they cannot both be running.
-pub(super) fn have_same_place(id: u64, other: u64) -> bool {
+pub(super) fn have_same_host_and_address(id: u64, other: u64) -> bool {
     ((id ^ other) >> RANDOM_BITS) & HASH_MASK == 0
 }
 
@@ -245,13 +245,13 @@ mod tests {
                 liveness_socket.update(|| false);
             }
             assert!(watcher.end().is_none() && !is_gone(id));
-            assert!(!have_same_place(id, LivenessSocket::new(&place).id()), "two cannot run at one place");
+            assert!(!have_same_host_and_address(id, LivenessSocket::new(&place).id()), "two cannot run at one place");
             drop(liveness_socket);
             // A child that another test has forked may hold the socket until it executes its program.
             let has_ended = || std::future::ready(hold(watcher.end().is_some() && is_gone(id), String::new));
             eventually("the pulse to end", HANG, has_ended).await;
             assert_eq!(watcher.end(), Some(has_failed));
-            assert!(have_same_place(id, LivenessSocket::new(&place).id()));
+            assert!(have_same_host_and_address(id, LivenessSocket::new(&place).id()));
         }
     }
 }

@@ -4,8 +4,8 @@
 //! A reader ignores bytes behind the fields that it knows, so a later version may append to a message. Any
 //! other change needs a new [`FORMAT`].
 
-use super::customers::RecentChanges;
-use super::edition::LaterChanges;
+use super::customers::RecentCustomerChanges;
+use super::edition::CustomerChangesSinceEdition;
 use bytes::Bytes;
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::cluster_time::Anchors;
@@ -71,7 +71,7 @@ pub(super) struct Bulletin {
     /// Changes to the customers in the older format. Filled only in a bulletin that an older release has left
     /// in Redis.
     #[serde(deserialize_with = "if_present")]
-    pub customers: LaterChanges,
+    pub customers: CustomerChangesSinceEdition,
     #[serde(deserialize_with = "if_present")]
     pub faults: KnownFaults,
     #[serde(deserialize_with = "if_present")]
@@ -82,7 +82,7 @@ pub(super) struct Bulletin {
     /// The latest changes to the customers. Set if the policies were published without the customers, and
     /// then used in place of `customers`.
     #[serde(deserialize_with = "if_present")]
-    pub recent_customers: Option<RecentChanges>,
+    pub recent_customers: Option<RecentCustomerChanges>,
     #[serde(deserialize_with = "if_present")]
     pub second_unused_flag: bool,
     /// The member's memory for leases is full: see

@@ -13,8 +13,8 @@
 mod tests;
 
 use super::customers::CustomersWriter;
-use super::edition::{Edition, LaterChanges};
-use super::history::{HistoryFile, ReplicaHistory};
+use super::edition::{Edition, CustomerChangesSinceEdition};
+use super::history::{ReplicaHistoryFile, ReplicaHistory};
 use super::messages::{
     Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PUBLISH_PERIOD, SILENT_AFTER, decode, encode,
 };
@@ -100,12 +100,12 @@ struct LastPublication {
     pause_changes: u64,
     at: Micros,
     /// The published editions, each with the time from which the store must refuse all older ones.
-    gate_moves: VecDeque<(Micros, u64, Enforced)>,
+    edition_cutoffs: VecDeque<(Micros, u64, Enforced)>,
     /// Writes the customers to the store. `None` until the member may publish.
     customers: Option<CustomersWriter>,
 }
 
-impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
+impl<S: ReplicaLink, H: ReplicaHistoryFile> Publisher<S, H> {
     pub fn new(
         store: S,
         core: Arc<Core>,
@@ -258,7 +258,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             debt_changes: 0,
             pause_changes: 0,
             at: Micros::ZERO,
-            gate_moves: VecDeque::new(),
+            edition_cutoffs: VecDeque::new(),
             customers: None,
         })
     }
@@ -320,7 +320,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             || has_changes
             || has_first_time
             || debt_changes != published.debt_changes;
-        let due_move = published.gate_moves.iter().rfind(|(at, ..)| *at <= now).copied();
+        let due_move = published.edition_cutoffs.iter().rfind(|(at, ..)| *at <= now).copied();
         let moves_gate = due_move.is_some_and(|(_, number, _)| Some(number) != published.oldest);
         if !is_news && !moves_gate && now < published.at + PUBLISH_PERIOD {
             return Ok(());
@@ -355,9 +355,9 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
         if let Some((.., enforced)) = due_move.filter(|_| has_started && is_everywhere) {
             self.core.replicas().set_enforced(enforced);
         }
-        published.gate_moves.retain(|(at, ..)| *at > now);
+        published.edition_cutoffs.retain(|(at, ..)| *at > now);
         let enforced = Enforced { session, version: active.version };
-        published.gate_moves.push_back((clock::now() + ADOPT_WITHIN, newest, enforced));
+        published.edition_cutoffs.push_back((clock::now() + ADOPT_WITHIN, newest, enforced));
         (published.active, published.bulletin) = (Some(active), bulletin);
         (published.debt_changes, published.pause_changes, published.at) = (debt_changes, pause_changes, now);
         if is_news && self.core.replicas().alive() <= NOTIFIED_MAX {
@@ -403,7 +403,7 @@ impl<S: ReplicaLink, H: HistoryFile> Publisher<S, H> {
             new_buckets,
             debts,
             unused: Vec::new(),
-            customers: LaterChanges::default(),
+            customers: CustomerChangesSinceEdition::default(),
             recent_customers: None,
             second_unused_flag: false,
             unused_flag: false,

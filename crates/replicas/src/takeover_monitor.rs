@@ -4,7 +4,7 @@
 //! have no other store, or has [offered](quorate_pool::OfferDataset) the standby this store's data. Otherwise
 //! it needs an operator's confirmation.
 
-use super::history::{HistoryFile, ReplicaHistory};
+use super::history::{ReplicaHistoryFile, ReplicaHistory};
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Micros;
 use quorate_store::link::FAILOVER_GRACE;
@@ -86,9 +86,9 @@ impl TakeoverMonitor {
 
 /// A standby's record of whether the region has replicas: it always presumes so, and saves nothing.
 #[derive(Clone, Copy, Debug)]
-pub struct StandbyHistory;
+pub struct StandbyReplicaHistory;
 
-impl HistoryFile for StandbyHistory {
+impl ReplicaHistoryFile for StandbyReplicaHistory {
     fn read(&self) -> ReplicaHistory {
         ReplicaHistory::Present
     }

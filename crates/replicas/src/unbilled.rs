@@ -213,7 +213,7 @@ impl UnbilledReplicas {
         let has_ended = |entry: u64| {
             let is_watched = all.values().any(|heard| heard.entry == entry && heard.watcher.is_some());
             let has_successor =
-                || running().any(|heard| liveness_socket::have_same_place(heard.entry, entry));
+                || running().any(|heard| liveness_socket::have_same_host_and_address(heard.entry, entry));
             !is_watched
                 && !running().any(|heard| heard.entry == entry)
                 && (has_successor() || liveness_socket::is_gone(entry))

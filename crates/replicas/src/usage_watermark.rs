@@ -22,7 +22,7 @@ const REPEATED_FOR: Micros = Micros::seconds(4);
 /// After a data loss, the most remembered usage totals that one status carries.
 const ANSWERS_MAX: usize = 8_192;
 /// After a data loss, a status carries the usage totals that the store answered within this time.
-const ANSWERS_SPAN: Micros = Micros::seconds(8);
+const REMEMBERED_TOTALS_SPAN: Micros = Micros::seconds(8);
 
 /// Keeps telling the store up to which time it has all of this replica's usage.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl UsageWatermark {
 
     /// The usage information to send with a status. `None` while no policy has usage and there is no backlog.
     pub(super) fn status(&self, store: &impl ReplicaLink, core: &Core) -> Option<UsageStatus> {
-        let (has_backlog, answers) = (core.has_backlog(), self.lost_answers(store));
+        let (has_backlog, answers) = (core.has_backlog(), self.totals_before_data_loss(store));
         (has_backlog || core.active().keeps_usage).then(|| UsageStatus {
             entry: self.entry(core),
             has_backlog,
@@ -114,7 +114,7 @@ impl UsageWatermark {
     }
 
     /// The last usage totals that the store answered to this replica, if the store has just lost its data.
-    fn lost_answers(&self, store: &impl ReplicaLink) -> Option<Answers> {
+    fn totals_before_data_loss(&self, store: &impl ReplicaLink) -> Option<Answers> {
         let (data, now) = (store.dataset()?.id, clock::now());
         let mut datasets = self.datasets.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(former) = datasets.present.replace(data).filter(|former| *former != data) {
@@ -122,6 +122,6 @@ impl UsageWatermark {
         }
         let (lost, _) =
             datasets.lost.filter(|(_, at)| (ANSWERED_WITHIN..REPEATED_FOR).contains(&(now - *at)))?;
-        Some(store.last_usage_totals(lost, ANSWERS_SPAN)?.latest(ANSWERS_MAX))
+        Some(store.last_usage_totals(lost, REMEMBERED_TOTALS_SPAN)?.latest(ANSWERS_MAX))
     }
 }

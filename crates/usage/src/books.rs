@@ -53,9 +53,9 @@ const SERIES_MAX: usize = 100;
 pub(super) struct Reconciler {
     next_at: Micros,
     pass: BooksPass,
-    /// Where [`Self::return_for_credit`] continues its scan of what credit has paid in a quota's place.
+    /// Where [`Self::return_quota_to_repay_credit`] continues its scan of what credit has paid in a quota's place.
     advances_after: Option<BucketId>,
-    suspects: BTreeMap<BucketId, Suspect>,
+    suspects: BTreeMap<BucketId, SuspectBucket>,
 }
 
 /// One pass over all usage rows, to find buckets whose balance and usage disagree.
@@ -71,7 +71,7 @@ struct BooksPass {
 
 /// A bucket whose balance and usage may disagree, and which is to be read again.
 #[derive(Clone, Copy, Debug)]
-struct Suspect {
+struct SuspectBucket {
     policy: u32,
     due: Micros,
     /// The bucket is read again until this time, even without a mismatch.
@@ -100,7 +100,7 @@ impl Reconciler {
     /// Queues these buckets, each with its policy's id, to be checked soon.
     pub(super) fn suspect(&mut self, buckets: impl IntoIterator<Item = (u32, BucketId)>, now: Micros) {
         for (policy, bucket) in buckets.into_iter().take(SUSPECTS_MAX.saturating_sub(self.suspects.len())) {
-            self.suspects.entry(bucket).or_insert(Suspect { policy, due: now, until: now, seen: None });
+            self.suspects.entry(bucket).or_insert(SuspectBucket { policy, due: now, until: now, seen: None });
         }
     }
 
@@ -122,7 +122,7 @@ impl Reconciler {
             // reserves it has.
             let gaps = pool.cluster().gaps_of(me, dataset_id)?;
             (region.is_attached() && !region.core().link().is_cut_off()).then_some(())?;
-            self.return_for_credit(region, (&pool, me), leases, now);
+            self.return_quota_to_repay_credit(region, (&pool, me), leases, now);
             (gaps, self.due(region, &pool, now))
         };
         let read = read_buckets(region.core(), &region.session_store(), gaps, due).await.ok()?;
@@ -159,7 +159,7 @@ impl Reconciler {
     /// Makes the region return quota tokens that the pool needs, to repay prepaid credit that was charged in
     /// the quota's place. The log announces these returns too, but a daemon that has restarted since has
     /// missed that.
-    fn return_for_credit(
+    fn return_quota_to_repay_credit(
         &mut self,
         region: &Region<impl Log, impl RegionStore>,
         (pool, me): (&Pool, RegionId),
@@ -225,11 +225,11 @@ impl Reconciler {
         // The pass must not read a suspect before its time.
         all.retain(|statement| !self.suspects.contains_key(&statement.bucket));
         let due = self.suspects.iter().filter(|(_, suspect)| suspect.due <= now).take(PAGE);
-        for (bucket, Suspect { policy, until, seen, due }) in Vec::from_iter(due.map(|(at, of)| (*at, *of))) {
+        for (bucket, SuspectBucket { policy, until, seen, due }) in Vec::from_iter(due.map(|(at, of)| (*at, *of))) {
             let statement = pool.statement(policy, bucket).filter(|_| due <= until || seen.is_some());
             match statement {
                 Some(_) => {
-                    self.suspects.insert(bucket, Suspect { policy, until, seen, due: now + REREAD_AFTER })
+                    self.suspects.insert(bucket, SuspectBucket { policy, until, seen, due: now + REREAD_AFTER })
                 }
                 None => self.suspects.remove(&bucket),
             };

@@ -23,7 +23,7 @@ pub use self::last_totals::ANSWERED_WITHIN;
 pub use self::of_replicas::ReplicaUsage;
 
 use self::copies::UnreportedCopies;
-use self::ended::{EndedKeys, EndedWindowsPass};
+use self::ended::{FinalWindowKeyCleanup, EndedWindowsPass};
 use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, REPORT_GAP, ReportPace};
 use self::recount::Recount;
@@ -69,7 +69,7 @@ const REQUEST_MAX: Micros = Micros::seconds(2);
 const DEFERRED_WITHIN: Micros = Micros::seconds(60);
 /// After even the shortest outage of the store, daemons may take this long to charge what they admitted
 /// meanwhile, and to charge any use beyond a quota to prepaid credit.
-const EXCESS_WITHIN: Micros = Micros::seconds(5);
+const CREDIT_CHARGED_WITHIN: Micros = Micros::seconds(5);
 
 /// The least time that a stopping daemon has for its last reports.
 const LAST_REPORTS_MIN: Duration = Duration::from_secs(2);
@@ -105,7 +105,7 @@ pub struct UsageReports {
     copies: UnreportedCopies,
     /// When to copy unreported counts to the disk next, and which page of them.
     copy_next: (Micros, usize),
-    ended: EndedKeys,
+    ended: FinalWindowKeyCleanup,
     eraser: Eraser,
     bookings: estimates::EstimateBookings,
     /// The cluster time up to which callers' reports of actual costs have all been read, for the report that
@@ -408,15 +408,15 @@ impl UsageReports {
         }
         // The cluster time up to which the report has all usage of the selected policies.
         let spent_until = |is_selected: fn(&Policy) -> bool| {
-            (is_whole && !self.awaits_deferred(core, is_selected, now)).then_some(cluster_time - backlog)
+            (is_whole && !self.awaits_outage_charges(core, is_selected, now)).then_some(cluster_time - backlog)
         };
         let complete_until = spent_until(|_| true)
             .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - USAGE_DELAY_MAX)
             .min(core.first_window_in_debt().map_or(Micros::MAX, |end| end - Micros(1)));
-        let counted = spent_until(Policy::is_prepaid).filter(|_| !self.awaits_excess(core, now));
+        let counted = spent_until(Policy::is_prepaid).filter(|_| !self.awaits_credit_charges(core, now));
         let counted = counted.filter(|until| region.pool().expiry_awaits_report(me, *until));
         let heard = spent_until(|_| true)
-            .filter(|_| !self.store_resumed.is_within(estimates::CALLERS_HEARD_WITHIN, now));
+            .filter(|_| !self.store_resumed.is_within(estimates::ESTIMATE_GRACE_AFTER_OUTAGE, now));
         let heard =
             heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().has_estimate_due_to_lapse(me, *until));
         if !self.pace.has_more() && !is_partial {
@@ -604,8 +604,8 @@ impl UsageReports {
 
     /// Whether prepaid credit may yet be charged for requests that were admitted while the store was
     /// unreachable. It may be charged directly, or for what they used beyond their quota.
-    fn awaits_excess(&self, core: &Core, now: Micros) -> bool {
-        let within = if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { EXCESS_WITHIN };
+    fn awaits_credit_charges(&self, core: &Core, now: Micros) -> bool {
+        let within = if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { CREDIT_CHARGED_WITHIN };
         let may_pass = |policy: &Policy| {
             policy.on_store_failure == OnStoreFailure::AllowAndCount
                 && (policy.is_prepaid() || policy.then.is_some())
@@ -615,7 +615,7 @@ impl UsageReports {
 
     /// Whether usage that was admitted during an outage may still be on its way to the store, for any policy
     /// that `is_selected`.
-    fn awaits_deferred(&self, core: &Core, is_selected: fn(&Policy) -> bool, now: Micros) -> bool {
+    fn awaits_outage_charges(&self, core: &Core, is_selected: fn(&Policy) -> bool, now: Micros) -> bool {
         let defers = |policy: &Policy| policy.on_store_failure == OnStoreFailure::AllowAndCount;
         self.store_resumed.is_within(DEFERRED_WITHIN, now)
             && core.active().policies().any(|of| defers(&of.policy) && is_selected(&of.policy))

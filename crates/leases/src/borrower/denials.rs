@@ -5,13 +5,13 @@
 
 use quorate_quota::amount::{Micros, Tokens};
 
-/// Callers count as insisting after this many denials in a row, spread over at least `INSISTING_FOR`.
-const INSISTING_DENIALS: u8 = 3;
+/// Callers count as insisting after this many denials in a row, spread over at least `PERSISTENT_RETRY_TIME`.
+const PERSISTENT_RETRY_DENIALS: u8 = 3;
 /// How long callers must at first keep retrying after denials to count as insisting.
-const INSISTING_FOR: Micros = Micros::seconds(2);
-/// The most that [`INSISTING_FOR`] grows to. It doubles each time that the region books a turn at the bucket
+const PERSISTENT_RETRY_TIME: Micros = Micros::seconds(2);
+/// The most that [`PERSISTENT_RETRY_TIME`] grows to. It doubles each time that the region books a turn at the bucket
 /// and the callers leave before they use it.
-const INSISTING_FOR_MAX: Micros = Micros::seconds(16);
+const PERSISTENT_RETRY_TIME_MAX: Micros = Micros::seconds(16);
 /// A caller who was denied for lack of a lease retries within this time, given that `Retry-After` has whole
 /// seconds.
 const RETRIES_WITHIN: Micros = Micros::millis(2_500);
@@ -39,7 +39,7 @@ pub(super) struct Denials {
 pub(super) struct ExpectedRetry {
     pub(super) cost: Tokens,
     /// Smaller requests may have been denied at the same time. Only the largest cost is known.
-    may_hide_smaller: bool,
+    may_include_smaller_costs: bool,
     denied_at: Micros,
 }
 
@@ -51,7 +51,7 @@ impl ExpectedRetry {
 
     /// Whether these `tokens` may be enough for one of the denied callers.
     pub(super) fn may_be_served_by(self, tokens: Tokens) -> bool {
-        self.cost <= tokens || self.may_hide_smaller && tokens.is_positive()
+        self.cost <= tokens || self.may_include_smaller_costs && tokens.is_positive()
     }
 }
 
@@ -72,7 +72,7 @@ struct DenialStreak {
 impl Default for Denials {
     fn default() -> Self {
         let (since, last_at, retry, resumed_at, streak) = Default::default();
-        Self { since, last_at, retry, has_asked: false, resumed_at, streak, streak_required: INSISTING_FOR }
+        Self { since, last_at, retry, has_asked: false, resumed_at, streak, streak_required: PERSISTENT_RETRY_TIME }
     }
 }
 
@@ -82,9 +82,9 @@ impl Denials {
     pub(super) fn add(&mut self, at: Micros, cost: Tokens, retry_by: Micros) {
         let before = self.streak;
         if at > before.retry_by && before.has_booked {
-            let has_used_turns = before.last_at - before.first_at > self.streak_required + INSISTING_FOR_MAX;
-            let doubled = (self.streak_required + self.streak_required).min(INSISTING_FOR_MAX);
-            self.streak_required = if has_used_turns { INSISTING_FOR } else { doubled };
+            let has_used_turns = before.last_at - before.first_at > self.streak_required + PERSISTENT_RETRY_TIME_MAX;
+            let doubled = (self.streak_required + self.streak_required).min(PERSISTENT_RETRY_TIME_MAX);
+            self.streak_required = if has_used_turns { PERSISTENT_RETRY_TIME } else { doubled };
         }
         if at > before.retry_by || cost > before.cost + before.cost && !before.has_booked {
             self.streak = DenialStreak { first_at: at, ..DenialStreak::default() };
@@ -96,7 +96,7 @@ impl Denials {
     /// Expects a retry from the callers denied `at` this time. `cost` is their largest cost, and `all` the
     /// sum.
     pub(super) fn expect_retry(&mut self, at: Micros, cost: Tokens, all: Tokens) {
-        let retry = ExpectedRetry { cost, may_hide_smaller: all > cost, denied_at: at };
+        let retry = ExpectedRetry { cost, may_include_smaller_costs: all > cost, denied_at: at };
         (self.retry, self.has_asked) = (Some(retry), false);
     }
 
@@ -119,9 +119,9 @@ impl Denials {
 
     /// The cost of the last denied request, if its callers keep retrying after denials. Such callers would
     /// use all the refill that the region could get.
-    pub(super) fn insisting_cost(&self, now: Micros) -> Option<Tokens> {
+    pub(super) fn persistent_retry_cost(&self, now: Micros) -> Option<Tokens> {
         let DenialStreak { count, first_at, last_at, retry_by, cost, .. } = self.streak;
-        (count >= INSISTING_DENIALS && last_at - first_at >= self.streak_required && now <= retry_by)
+        (count >= PERSISTENT_RETRY_DENIALS && last_at - first_at >= self.streak_required && now <= retry_by)
             .then_some(cost)
     }
 }

@@ -44,11 +44,11 @@ pub(super) struct DemandEstimate {
     /// Like `largest`, but also counts usage that callers report afterwards.
     largest_charge: Tokens,
     /// When a request of about `largest_charge` last came.
-    large_at: Micros,
+    last_large_request_at: Micros,
     /// The longest recent pause between requests, which may come in batches.
     pause: Micros,
     /// When a pause was last mistaken for the end of demand, or a pause of about that length recurred.
-    mistaken_at: Micros,
+    pause_mistaken_for_stop_at: Micros,
     /// How long after a request it may first show in a sample, since replicas report their demand late.
     lag: Micros,
 }
@@ -65,9 +65,9 @@ impl DemandEstimate {
             sampled_at: now,
             largest,
             largest_charge,
-            large_at: now,
+            last_large_request_at: now,
             pause,
-            mistaken_at: Micros(i64::MIN),
+            pause_mistaken_for_stop_at: Micros(i64::MIN),
             lag,
         }
     }
@@ -85,9 +85,9 @@ impl DemandEstimate {
             && offered > self.average().during(now - previous).mul_div(FEW_REQUESTS, 1);
         let silence = now - self.last;
         let pause = Some(silence).filter(|pause| *pause < SPAN_MIN);
-        let is_remembered = now < self.mistaken_at + MISTAKEN_PAUSE_KEPT_FOR;
+        let is_remembered = now < self.pause_mistaken_for_stop_at + MISTAKEN_PAUSE_KEPT_FOR;
         if pause.is_some_and(|pause| has_stopped || is_remembered && pause >= self.pause.percent(50)) {
-            self.mistaken_at = now;
+            self.pause_mistaken_for_stop_at = now;
         }
         let kept = if is_remembered { self.pause } else { self.pause.percent(DECAY_PERCENT) };
         self.pause = kept.max(pause.unwrap_or_default());
@@ -95,7 +95,7 @@ impl DemandEstimate {
             *self = Self {
                 lag,
                 pause: self.pause,
-                mistaken_at: self.mistaken_at,
+                pause_mistaken_for_stop_at: self.pause_mistaken_for_stop_at,
                 span: now - previous,
                 steady: (Tokens::ZERO, now - previous),
                 ..Self::new(now)
@@ -120,8 +120,8 @@ impl DemandEstimate {
     fn note_cost(&mut self, now: Micros, largest: Tokens, offered: Tokens) {
         let largest_charge = if largest.is_positive() { largest } else { offered };
         if largest_charge >= self.largest_charge.percent(50) {
-            self.large_at = now;
-        } else if now >= self.large_at + LARGEST_COST_KEPT_FOR {
+            self.last_large_request_at = now;
+        } else if now >= self.last_large_request_at + LARGEST_COST_KEPT_FOR {
             (self.largest, self.largest_charge) =
                 (self.largest.percent(DECAY_PERCENT), self.largest_charge.percent(DECAY_PERCENT));
         }

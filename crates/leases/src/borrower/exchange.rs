@@ -22,10 +22,10 @@ const REQUEST_GAP_MIN: Micros = Micros::millis(200);
 /// The longest backoff after lease requests that brought nothing.
 const BACKOFF_MAX: Micros = Micros::seconds(2);
 /// How many urgent lease requests in a row may skip the usual gap.
-const EARLY_REQUESTS_MAX: u8 = 4;
-/// The count of urgent lease requests (see `EARLY_REQUESTS_MAX`) restarts after this long without any lease
+const URGENT_REQUESTS_IN_ROW_MAX: u8 = 4;
+/// The count of urgent lease requests (see `URGENT_REQUESTS_IN_ROW_MAX`) restarts after this long without any lease
 /// request.
-const EARLY_COUNT_LASTS: Micros = Micros::millis(500);
+const URGENT_COUNT_RESETS_AFTER: Micros = Micros::millis(500);
 /// An unanswered lease request counts as lost once this region has applied a log entry that is newer than the
 /// request by this time, or by three round trips if that is longer.
 const LOST_AFTER_MIN: Micros = Micros::millis(500);
@@ -61,7 +61,7 @@ pub(super) struct LeaseExchange {
     timeout: Micros,
     /// How many recent lease requests were urgent, and so were sent without the usual gap after the previous
     /// one.
-    early_requests: u8,
+    urgent_requests_in_row: u8,
 }
 
 /// What the region remembers of the lease request that it sent last.
@@ -125,7 +125,7 @@ impl LeaseExchange {
             answered_at: now,
             backoff: Micros::ZERO,
             timeout: TIMEOUT_MIN,
-            early_requests: 0,
+            urgent_requests_in_row: 0,
         }
     }
 
@@ -203,7 +203,7 @@ impl LeaseExchange {
 
     /// The total cost of the callers that were waiting when the newest lease request was sent. Zero until
     /// that request is answered.
-    pub(super) fn awaited_cost(&self) -> Tokens {
+    pub(super) fn cost_waiting_at_request(&self) -> Tokens {
         self.sent.filter(|_| !self.is_in_flight).map_or(Tokens::ZERO, |sent| sent.waiting)
     }
 
@@ -313,7 +313,7 @@ impl LeaseExchange {
         }
         if plan.is_urgent
             && !sent.is_void
-            && (self.early_requests < EARLY_REQUESTS_MAX || age >= EARLY_COUNT_LASTS)
+            && (self.urgent_requests_in_row < URGENT_REQUESTS_IN_ROW_MAX || age >= URGENT_COUNT_RESETS_AFTER)
         {
             return state.now;
         }
@@ -426,8 +426,8 @@ impl LeaseExchange {
         }
         let is_early =
             self.sent.is_some() && self.in_flight().is_none() && age < self.backoff.max(REQUEST_GAP_MIN);
-        self.early_requests =
-            if age >= EARLY_COUNT_LASTS { 0 } else { self.early_requests }.saturating_add(is_early.into());
+        self.urgent_requests_in_row =
+            if age >= URGENT_COUNT_RESETS_AFTER { 0 } else { self.urgent_requests_in_row }.saturating_add(is_early.into());
         let &LeasePlan { want, waiting, asks_more, .. } = plan;
         // The plan did not count the tokens that the replaced request returns. This request will get them
         // back.

@@ -14,7 +14,7 @@ use quorate_pool::PermitsView;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 
 /// A region holds enough spare permits to serve its demand for this long.
-const SPARES_FOR: Micros = Micros::seconds(1);
+const SPARE_PERMITS_LAST: Micros = Micros::seconds(1);
 /// A region holds at most this percentage of the limit as spare permits, or one request's worth if that is
 /// more.
 const SPARE_PERCENT: i64 = 10;
@@ -69,7 +69,7 @@ impl<'a> PermitPlanner<'a> {
         let view = state.pool.permits(state.policy, state.bucket, state.raft_time(), state.region)?;
         let most =
             state.pool.whole(state.policy, state.bucket)?.percent(SPARE_PERCENT).max(input.largest_cost);
-        let spare = input.demand.during(SPARES_FOR).ceil_to_whole().clamp(input.largest_cost, most);
+        let spare = input.demand.during(SPARE_PERMITS_LAST).ceil_to_whole().clamp(input.largest_cost, most);
         let low_water = input.round_trip_cost(input.demand) + input.largest_cost;
         Some(Self {
             input,
@@ -133,7 +133,7 @@ impl<'a> PermitPlanner<'a> {
 
     /// Asks for spare permits if the bucket is in use and has few left.
     fn stock_up(&self) -> Option<LeasePlan> {
-        let is_used = self.input.state.now < self.input.last_demand + SPARES_FOR;
+        let is_used = self.input.state.now < self.input.last_demand + SPARE_PERMITS_LAST;
         (is_used && self.not_in_use < self.low_water.min(self.spare) && self.view.free.is_positive()).then(
             || {
                 let plan = self.keep(self.held, self.spare.min(self.not_in_use + self.view.free));

@@ -11,15 +11,15 @@ pub(super) use quorate_quota::lease_times::IDLE_AFTER;
 /// Plans assume that a lease request takes this percentage of the usual round trip.
 const ROUND_TRIP_PERCENT: i64 = 150;
 /// Plans assume that the queue of waiting requests may grow by this factor before the pool answers.
-const CROWD_GROWTH: i64 = 16;
+const QUEUE_GROWTH_FACTOR: i64 = 16;
 /// The queue counts as holding several requests only if its total cost exceeds the largest request's by this
 /// percentage. A smaller excess may be just the tiny amounts that charges queue to signal a debt.
-const DEBT_SIGNALS_PERCENT: i64 = 1;
+const SECOND_REQUEST_MIN_PERCENT: i64 = 1;
 /// How soon a region reports a changed level to the pool. This bounds how stale the `remaining` in other
 /// regions is, and the level that is restored after a data loss.
 pub(super) const REPORT_WITHIN: Micros = Micros::seconds(2);
 /// How often the region checks whether waiting requests have taken their tokens, since no event signals that.
-pub(super) const SERVED_WITHIN: Micros = Micros::millis(50);
+pub(super) const SERVED_CHECK_INTERVAL: Micros = Micros::millis(50);
 /// Of a limit that takes long to refill, an idle region keeps only this percentage, or the cost of
 /// [`IDLE_REQUESTS`] requests. Leased tokens are lost if the store loses its data.
 const IDLE_PERCENT: i64 = 2;
@@ -53,7 +53,7 @@ pub(super) struct PlannerInput<'a> {
     /// The times of the first and the last denial within `denying_for`.
     pub(super) denial_times: Option<(Micros, Micros)>,
     /// The cost of the last denied request, if its callers keep retrying after denials.
-    pub(super) insisting_cost: Option<Tokens>,
+    pub(super) persistent_retry_cost: Option<Tokens>,
     /// A denied request that its caller is expected to send again.
     pub(super) retry: Option<ExpectedRetry>,
     /// How long the bucket has been denying requests without a lull in them. At most `denying_for`.
@@ -117,11 +117,11 @@ impl PlannerInput<'_> {
 
     /// The tokens to ask for if several requests wait, and otherwise zero. They wait for only one or two
     /// round trips, so the region asks at once for many more than are queued.
-    pub(super) fn crowd_cost(&self) -> Tokens {
+    pub(super) fn anticipated_queue_cost(&self) -> Tokens {
         let others = self.state.queued - self.state.queued_max;
-        let is_crowd = others > self.state.queued_max.percent(DEBT_SIGNALS_PERCENT)
+        let is_crowd = others > self.state.queued_max.percent(SECOND_REQUEST_MIN_PERCENT)
             && self.state.queued > self.state.level;
-        if is_crowd { self.state.queued.mul_div(CROWD_GROWTH, 1) } else { Tokens::ZERO }
+        if is_crowd { self.state.queued.mul_div(QUEUE_GROWTH_FACTOR, 1) } else { Tokens::ZERO }
     }
 
     /// The tokens that an idle region keeps of a `limit` that takes long to refill.

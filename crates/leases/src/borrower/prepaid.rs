@@ -147,7 +147,7 @@ impl<'a> PrepaidPlanner<'a> {
         let most_held =
             held_max(input, (view.left + state.level - self.queued()).or_zero()).min(self.most_held);
         let want = self.queued()
-            + state.scale().down(self.stock.max(input.crowd_cost()).min(most_held.percent(STOCK_PERCENT)));
+            + state.scale().down(self.stock.max(input.anticipated_queue_cost()).min(most_held.percent(STOCK_PERCENT)));
         is_useful.then(|| LeasePlan { shortfall: lacks, is_urgent, ..self.ask(want) })
     }
 

@@ -30,7 +30,7 @@ mod sole;
 mod turns;
 
 use super::debts;
-use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_WITHIN, kept_after_lowering};
+use super::planner_input::{Advice, IDLE_AFTER, PlannerInput, SERVED_CHECK_INTERVAL, kept_after_lowering};
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, keeps_to_fair_rate_share};
 use quorate_quota::amount::{Micros, Rate, Tokens};
@@ -63,7 +63,7 @@ const USEFUL_LEASE_PERCENT: i64 = 150;
 /// A lease is resized only if that changes it by more than this percentage.
 const SLACK_PERCENT: i64 = 10;
 /// Replaces `SLACK_PERCENT` on a bucket with `yield` or `fair_by`, whose tenants are compared across regions.
-const SLACK_OF_MIX_PERCENT: i64 = 5;
+const SHARED_BUCKET_SLACK_PERCENT: i64 = 5;
 /// A region that wants more rate than it has reports its demand this often, since the pool forgets old
 /// demand.
 const REPORT_EVERY: Micros = Micros::seconds(4);
@@ -72,9 +72,9 @@ const REPORT_EVERY: Micros = Micros::seconds(4);
 const KEPT_BUSY_PERCENT: i64 = 50;
 /// The least time after a lease request before the region trades emptied capacity for capacity with tokens.
 /// Until then, other regions may be about to ask for the pool's tokens.
-const SWAP_AFTER: Micros = Micros::millis(500);
+const BURST_SWAP_MIN_GAP: Micros = Micros::millis(500);
 /// A region without callers asks this often for tokens to pay its debt.
-const DEBT_EVERY: Micros = Micros::seconds(1);
+const DEBT_REQUEST_INTERVAL: Micros = Micros::seconds(1);
 /// A bucket that has been denying for this long may count as overloaded. Its requests then no longer wait for
 /// other regions.
 const OVERLOADED_AFTER: Micros = Micros::seconds(1);
@@ -116,12 +116,12 @@ struct RatePlanner<'a> {
     /// `takes_tokens_only`, or if the bucket `fills_slowly` and needs no lease for a partition.
     is_slow: bool,
     /// The bucket takes seconds to refill the cost of one request.
-    is_coarse: bool,
-    /// Regions ask only for tokens, not for rate, because the bucket `is_coarse` and several of them use it.
+    refills_request_slowly: bool,
+    /// Regions ask only for tokens, not for rate, because the bucket `refills_request_slowly` and several of them use it.
     /// Leased rate would leave each region with a useless fraction of a request's cost.
     takes_tokens_only: bool,
     /// Other regions ask for more than the bucket's rate, while this region's demand fits in its fair share.
-    is_light: bool,
+    is_low_demand_region: bool,
     /// The region wants more than its fair share, and other regions need their spare tokens for their own
     /// shares.
     is_beyond_share: bool,
@@ -147,8 +147,8 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     // No event signals that refill has paid a debt, so a timer checks whether the lease may shrink by now.
     let debt_at = planner.debt_due_at().map(|at| if at > state.now { at } else { state.now + IDLE_AFTER });
     let turn_at = turn.map(|turn| planner.next_turn_event(turn));
-    let is_served = state.waiting().is_positive() && input.exchange.awaited_cost().is_positive();
-    let served_at = is_served.then_some(state.now + SERVED_WITHIN);
+    let is_served = state.waiting().is_positive() && input.exchange.cost_waiting_at_request().is_positive();
+    let served_at = is_served.then_some(state.now + SERVED_CHECK_INTERVAL);
     let timers = [
         refill,
         turn_at,
@@ -157,16 +157,16 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
         debt_at,
         postponed_to,
         served_at,
-        planner.even_out_at(),
+        planner.rebalance_at(),
         planner.record_update_at(),
-        planner.is_light.then_some(state.now + light::CHECK_EVERY),
+        planner.is_low_demand_region.then_some(state.now + light::CHECK_EVERY),
     ];
-    let promised = if planner.is_record_stale() { None } else { planner.assumed_level() };
+    let promised = if planner.is_record_stale() { None } else { planner.level_assumed_by_others() };
     let shared_low_water = || {
         planner
             .half_capacity()
             .max(planner.safe_level())
-            .max(promised.max(planner.swap_below()).unwrap_or_default())
+            .max(promised.max(planner.burst_swap_level()).unwrap_or_default())
     };
     Advice {
         is_flooded: false,
@@ -197,8 +197,8 @@ impl<'a> RatePlanner<'a> {
                 RegionDemand { rate, mix },
             )
         };
-        let is_coarse = division.rate.during(TURNS_WITHIN) < input.largest_cost;
-        let takes_tokens_only = is_coarse && view_of(Rate::ZERO, input.mix)?.is_shared;
+        let refills_request_slowly = division.rate.during(TURNS_WITHIN) < input.largest_cost;
+        let takes_tokens_only = refills_request_slowly && view_of(Rate::ZERO, input.mix)?.is_shared;
         let fills_slowly = division.rate.during(SLOW_FILL_TIME).percent(101) < division.burst;
         // With `on_partition: keep`, small leases would leave nothing to use in a partition.
         let is_slow = takes_tokens_only || fills_slowly && !state.pool.plans_to_keep(state.policy);
@@ -225,7 +225,7 @@ impl<'a> RatePlanner<'a> {
             !fills_slowly && !takes_tokens_only && keeps_to_fair_rate_share(division.rate, input.largest_cost, input.mix);
         let is_flooded = view.is_contended && view.is_shared && is_steady;
         let is_denying = input.denying_for > OVERLOADED_AFTER || input.kept_back.is_positive();
-        let is_light = is_flooded && view.is_met && demand.is_positive();
+        let is_low_demand_region = is_flooded && view.is_met && demand.is_positive();
         let is_beyond_share = is_flooded && !view.is_met && is_denying && view.needed_elsewhere.is_positive();
         let planner = Self {
             input,
@@ -239,15 +239,15 @@ impl<'a> RatePlanner<'a> {
             round_trip_cost,
             fills_slowly,
             is_slow,
-            is_coarse,
+            refills_request_slowly,
             takes_tokens_only,
-            is_light,
+            is_low_demand_region,
             is_beyond_share,
         };
-        if !is_light {
+        if !is_low_demand_region {
             return Some(planner);
         }
-        let (demand, weight) = planner.demand_if_light();
+        let (demand, weight) = planner.demand_for_low_demand_region();
         let mix = input.mix.map(|mix| mix.weighted(weight));
         let view = view_of(demand, mix.as_ref())?;
         Some(Self { demand, weight, view: RateView { is_contended: true, ..view }, ..planner })
@@ -268,11 +268,11 @@ impl<'a> RatePlanner<'a> {
             Self::release_after_flood,
             Self::answer_claims,
             Self::ask_for_more,
-            Self::trim_light_lease,
+            Self::trim_low_demand_lease,
             Self::swap_empty_burst,
             Self::report,
             Self::shrink_when_idle,
-            Self::even_out,
+            Self::rebalance_idle_lease,
             Self::update_record,
         ];
         rules.iter().find_map(|rule| rule(self))
@@ -432,7 +432,7 @@ impl<'a> RatePlanner<'a> {
             return None;
         }
         let is_urgent = self.view.lacked_elsewhere.is_positive();
-        if is_urgent && self.is_unused() && !self.is_light || self.must_make_room() {
+        if is_urgent && self.is_unused() && !self.is_low_demand_region || self.must_return_whole_lease() {
             return Some(LeasePlan {
                 is_urgent,
                 ..self.input.plan(LeaseCeiling::Rate(ShrinkTarget::RESERVE), Rate::ZERO)
@@ -461,7 +461,7 @@ impl<'a> RatePlanner<'a> {
 
     /// Whether to return the whole lease: the region's fair share is too small to be useful, and a request in
     /// another region needs more burst than the pool has free.
-    fn must_make_room(&self) -> bool {
+    fn must_return_whole_lease(&self) -> bool {
         let (input, view) = (self.input, &self.view);
         let is_too_small = view.room_lacked_elsewhere > view.free_burst && view.due < self.useful_burst_min();
         is_too_small
@@ -475,7 +475,7 @@ impl<'a> RatePlanner<'a> {
         let spare = (self.spare_tokens() - self.round_trip_cost).or_zero();
         let kept = if input.state.now < input.stops_at { spare.percent(50) } else { Tokens::ZERO };
         let tokens = self.round_if_tokens_only(spare - kept).max(lacked).min(spare);
-        let tokens = if self.is_light { tokens.min((self.burst - self.view.due).or_zero()) } else { tokens };
+        let tokens = if self.is_low_demand_region { tokens.min((self.burst - self.view.due).or_zero()) } else { tokens };
         let missing = lacked.min(input.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
@@ -484,7 +484,7 @@ impl<'a> RatePlanner<'a> {
     /// its own share.
     fn burst_above_share(&self) -> Tokens {
         let view = &self.view;
-        let is_in_use = self.is_light || self.input.kept_back.is_positive();
+        let is_in_use = self.is_low_demand_region || self.input.kept_back.is_positive();
         let is_nearly_full = !is_in_use && self.spare_tokens() >= self.burst.percent(NEARLY_FULL_PERCENT);
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
         // Keep the burst that holds the tokens which have just arrived for waiting requests.
@@ -504,7 +504,7 @@ impl<'a> RatePlanner<'a> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
         let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
-        let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.is_pushed_for_retry();
+        let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.has_lease_grown_for_retry();
         if !is_used
             || self.is_first_visit()
             || state.level >= self.half_capacity().max(self.safe_level()).max(state.queued)
@@ -512,11 +512,11 @@ impl<'a> RatePlanner<'a> {
             return None;
         }
         let shortfall = self.shortfall();
-        let from_pool = self.is_pool_useful(shortfall);
-        let from_others = shortfall.is_positive() && self.are_others_useful();
-        let slack = if input.mix.is_some() && !self.is_light { SLACK_OF_MIX_PERCENT } else { SLACK_PERCENT };
+        let from_pool = self.is_pool_worth_asking(shortfall);
+        let from_others = shortfall.is_positive() && self.may_others_spare_tokens();
+        let slack = if input.mix.is_some() && !self.is_low_demand_region { SHARED_BUCKET_SLACK_PERCENT } else { SLACK_PERCENT };
         let is_short = view.due > self.burst + self.burst.percent(slack) + Tokens(1)
-            && (shortfall.is_positive() || self.is_light);
+            && (shortfall.is_positive() || self.is_low_demand_region);
         let is_doubted = state.is_lease_doubted();
         let is_claimed =
             input.exchange.awaits_pushes(state) && view.lacked_here >= self.deficit_of_one_request();
@@ -546,11 +546,11 @@ impl<'a> RatePlanner<'a> {
     /// Whether to skip the bucket's first lease. The region does so while the pool is short of room for
     /// per-bucket ledgers, unless a request is queued.
     fn is_first_visit(&self) -> bool {
-        self.input.state.saves_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
+        self.input.state.is_short_of_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
     }
 
     /// Whether a denied caller is expected to retry, and the pool has since added to this region's lease.
-    fn is_pushed_for_retry(&self) -> bool {
+    fn has_lease_grown_for_retry(&self) -> bool {
         let state = self.input.state;
         self.input.retry_cost().is_some()
             && state.pool.lease(state.bucket, state.region).is_some_and(|record| record.push > 0)
@@ -561,10 +561,10 @@ impl<'a> RatePlanner<'a> {
     /// this region has spent. The lease grows until its own rate keeps it full.
     fn swap_empty_burst(&self) -> Option<LeasePlan> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
-        let is_low = state.level < self.swap_below()? && input.is_used_since_request;
+        let is_low = state.level < self.burst_swap_level()? && input.is_used_since_request;
         let is_pool_answering = !state.is_cut_off && input.exchange.unanswered().is_none();
         let is_soon_full = view.free_tokens + input.round_trip_cost(view.whole.0) >= view.free_burst;
-        let is_new = input.exchange.has_asked() && state.now < input.exchange.requested_at() + SWAP_AFTER;
+        let is_new = input.exchange.has_asked() && state.now < input.exchange.requested_at() + BURST_SWAP_MIN_GAP;
         if !is_low || !is_pool_answering || !is_soon_full || is_new {
             return None;
         }
@@ -574,7 +574,7 @@ impl<'a> RatePlanner<'a> {
     }
 
     /// The level below which [`Self::swap_empty_burst`] is worth a lease request. `None` if it never is.
-    fn swap_below(&self) -> Option<Tokens> {
+    fn burst_swap_level(&self) -> Option<Tokens> {
         let empty = empty_burst_max(self.view.whole.1, self.input.largest_cost);
         let is_divided = self.burst.min(self.view.free_burst) > empty;
         (is_divided && !self.fills_slowly && !self.is_slow)
@@ -586,7 +586,7 @@ impl<'a> RatePlanner<'a> {
     /// block a small one.
     fn shortfall(&self) -> Tokens {
         let state = self.input.state;
-        if self.is_coarse && state.debt().is_positive() {
+        if self.refills_request_slowly && state.debt().is_positive() {
             // Claim only the debt and what waits. The pool counts a served claim as spent, so tokens claimed
             // in advance would be hidden from other regions, even from those whose first lease request is on
             // its way. A waiting cost below one token only signals the debt.
@@ -608,7 +608,7 @@ impl<'a> RatePlanner<'a> {
     /// debt.
     fn debt_due_at(&self) -> Option<Micros> {
         let (exchange, now) = (self.input.exchange, self.input.state.now);
-        let at = if exchange.has_asked() { exchange.requested_at() + DEBT_EVERY } else { now };
+        let at = if exchange.has_asked() { exchange.requested_at() + DEBT_REQUEST_INTERVAL } else { now };
         self.input.state.debt().is_positive().then_some(at)
     }
 
@@ -618,7 +618,7 @@ impl<'a> RatePlanner<'a> {
         let free = if self.takes_tokens_only { self.view.free_tokens } else { self.view.free_burst };
         let half = free.percent(50);
         let usual = if self.is_slow { half.min(input.idle_stock(whole).max(self.burst)) } else { half };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd_cost() };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.anticipated_queue_cost() };
         let debt = if input.state.debt() > self.view.free_tokens { whole } else { Tokens::ZERO };
         let more = self.round_if_tokens_only(usual).max(crowd).max(debt).max(shortfall + shortfall);
         let leaves_little = free - more < whole.percent(LEFTOVER_PERCENT) && !self.is_slow;
@@ -632,7 +632,7 @@ impl<'a> RatePlanner<'a> {
     }
 
     /// Whether the pool has enough free tokens or free burst to be worth a lease request.
-    fn is_pool_useful(&self, shortfall: Tokens) -> bool {
+    fn is_pool_worth_asking(&self, shortfall: Tokens) -> bool {
         let (input, view) = (self.input, &self.view);
         let needs = self.deficit_of_next_request();
         let serves_next =
@@ -657,12 +657,12 @@ impl<'a> RatePlanner<'a> {
     fn least_claim(&self) -> Tokens {
         let overflowing = self.view.held_elsewhere.1.percent(50).max(self.input.largest_cost);
         let beyond_shares = self.view.needed_elsewhere + self.input.largest_cost;
-        let least = if self.is_overloaded() && !self.is_light { overflowing } else { Tokens::ZERO };
+        let least = if self.is_overloaded() && !self.is_low_demand_region { overflowing } else { Tokens::ZERO };
         if self.is_beyond_share { least.max(beyond_shares) } else { least }
     }
 
     /// Whether other regions probably have enough spare tokens to be worth asking.
-    fn are_others_useful(&self) -> bool {
+    fn may_others_spare_tokens(&self) -> bool {
         let view = &self.view;
         let least = if self.least_claim().is_positive() {
             self.least_claim()
@@ -715,8 +715,8 @@ impl<'a> RatePlanner<'a> {
         let (input, state) = (self.input, self.input.state);
         let has_waited =
             !state.waiting().is_positive() && !input.is_used_since_request && self.is_record_relied_on();
-        let waited = Some(input.exchange.awaited_cost()).filter(|cost| has_waited && cost.is_positive());
-        let cost = input.retry_cost().filter(|_| self.is_pushed_for_retry()).or(waited);
+        let waited = Some(input.exchange.cost_waiting_at_request()).filter(|cost| has_waited && cost.is_positive());
+        let cost = input.retry_cost().filter(|_| self.has_lease_grown_for_retry()).or(waited);
         // Do not count refill as a difference, although the record presumes that demand has used it.
         let refill = self.demand.min(self.rate).during(state.now - input.exchange.requested_at());
         cost.is_some_and(|cost| self.spare_tokens() - refill - self.view.spare_on_record > cost.percent(50))
@@ -757,7 +757,7 @@ impl<'a> RatePlanner<'a> {
 
     /// The tokens that other regions assume this region to have. `None` if no region reads its record, or
     /// refill soon makes up for any error.
-    fn assumed_level(&self) -> Option<Tokens> {
+    fn level_assumed_by_others(&self) -> Option<Tokens> {
         (self.is_record_relied_on() && self.fills_slowly).then_some(self.view.spare_on_record)
     }
 
@@ -782,7 +782,7 @@ impl<'a> RatePlanner<'a> {
             self.spare_tokens() - state.share.rate.during(state.now - self.input.exchange.requested_at());
         let error = |promised: Tokens| (promised - state.level.or_zero()).max(spare - promised);
         let error_max = self.error_max(IDLE_AFTER);
-        match self.assumed_level() {
+        match self.level_assumed_by_others() {
             Some(promised) => self.input.doubts_level || error(promised) > error_max,
             // Other regions presume that the last reported demand has gone on spending, and would deny
             // requests that fit. If demand exceeds the rate, they ask for tokens instead, so no report is
@@ -849,7 +849,7 @@ impl<'a> RatePlanner<'a> {
     fn awaits_returns(&self) -> bool {
         let is_claimed =
             self.input.exchange.awaits_pushes(self.input.state) && self.view.lacked_here.is_positive();
-        is_claimed && !self.is_overloaded() && self.are_others_useful()
+        is_claimed && !self.is_overloaded() && self.may_others_spare_tokens()
     }
 
     /// When the region's own refill serves the next waiting request, if requests should wait for that.

@@ -20,7 +20,7 @@
 //! | is idle | keeps its stock |
 
 use super::planner_input::{
-    Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN, SERVED_WITHIN, kept_after_lowering,
+    Advice, IDLE_AFTER, PlannerInput, REPORT_WITHIN, SERVED_CHECK_INTERVAL, kept_after_lowering,
 };
 use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::SlotView;
@@ -80,7 +80,7 @@ pub(super) fn advise(input: &PlannerInput<'_>) -> Advice {
     let may_be_lost =
         state.is_cut_off || input.exchange.is_overdue(state.now) && planner.fit_lowered_limit().is_none();
     let timers = [
-        planner.awaits_retry().then_some(state.now + SERVED_WITHIN),
+        planner.awaits_retry().then_some(state.now + SERVED_CHECK_INTERVAL),
         planner.report_at(),
         // The pool's record frees slots later than the store does, which can hide their reuse, so check
         // again. With a window below `REPORT_WITHIN`, reused slots are free again by then.
@@ -283,7 +283,7 @@ impl<'a> SlotPlanner<'a> {
         let (input, state, room) = (self.input, self.input.state, self.available_at_once());
         let is_used = state.queued.is_positive() || input.is_used_since_request;
         let is_first_visit =
-            state.saves_ledgers && !self.view.leased.is_positive() && !state.queued.is_positive();
+            state.is_short_of_ledgers && !self.view.leased.is_positive() && !state.queued.is_positive();
         if !is_used
             || is_first_visit
             || state.level >= self.restock_level().max(state.queued)
@@ -301,7 +301,7 @@ impl<'a> SlotPlanner<'a> {
         // Take half of what is left if other regions use the bucket, and otherwise up to all of it.
         let left = state.level + room - state.waiting();
         let most = if self.view.is_shared { (state.level + left).percent(50) } else { left };
-        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.crowd_cost() };
+        let crowd = if self.is_overloaded() { Tokens::ZERO } else { input.anticipated_queue_cost() };
         Some(LeasePlan {
             want: (state.waiting()
                 + self.stock.min(most).max(self.safe_level() + input.round_trip_cost(input.demand)))
@@ -400,7 +400,7 @@ impl<'a> SlotPlanner<'a> {
         let is_understated = view.awaited.is_positive() && state.level > view.level_on_record - view.awaited;
         let is_due_now = (is_scarce || is_understated || input.has_refund) && !self.is_overloaded()
             || !input.exchange.has_asked();
-        let soonest = if state.waiting().is_positive() { state.now + SERVED_WITHIN } else { state.now };
+        let soonest = if state.waiting().is_positive() { state.now + SERVED_CHECK_INTERVAL } else { state.now };
         Some(if is_due_now { soonest } else { input.exchange.requested_at() + REPORT_WITHIN })
     }
 
@@ -412,7 +412,7 @@ impl<'a> SlotPlanner<'a> {
         let is_lost = input.exchange.is_overdue(input.state.now)
             && input.state.now < input.last_demand + IDLE_CHECK_WITHIN;
         is_lost
-            || input.exchange.awaited_cost().is_positive()
+            || input.exchange.cost_waiting_at_request().is_positive()
             || input.doubts_level
             || self.view.ended.is_positive()
     }

@@ -45,9 +45,9 @@ fn situation(pool: &Pool, level: Tokens) -> BorrowerInput<'_> {
         queued_max: Tokens::ZERO,
         rtt: Micros::millis(50),
         stamp_age: Micros::ZERO,
-        doubted_before: Micros::ZERO,
+        leases_doubted_before: Micros::ZERO,
         is_cut_off: false,
-        saves_ledgers: false,
+        is_short_of_ledgers: false,
     }
 }
 

@@ -63,12 +63,12 @@ pub struct BorrowerInput<'a> {
     pub stamp_age: Micros,
     /// Leases requested before this Raft time may be gone from the store, although the pool still counts
     /// them. The region's liveness deadline passed on the store's clock while the pool's clock stood still.
-    pub doubted_before: Micros,
+    pub leases_doubted_before: Micros,
     /// The region cannot reach a Raft majority, as far as it knows.
     pub is_cut_off: bool,
     /// The pool is short of room for per-bucket ledgers, so a bucket gets its first lease only for a request
     /// that needs it.
-    pub saves_ledgers: bool,
+    pub is_short_of_ledgers: bool,
 }
 
 impl BorrowerInput<'_> {
@@ -93,11 +93,11 @@ impl BorrowerInput<'_> {
         self.waiting() > if self.kind == LeaseKind::Slots { self.level.or_zero() } else { self.level }
     }
 
-    /// Whether the store may have dropped the lease that the pool counts: see [`Self::doubted_before`].
+    /// Whether the store may have dropped the lease that the pool counts: see [`Self::leases_doubted_before`].
     pub(super) fn is_lease_doubted(&self) -> bool {
         self.pool
             .lease(self.bucket, self.region)
-            .is_some_and(|lease| lease.requested_at < self.doubted_before)
+            .is_some_and(|lease| lease.requested_at < self.leases_doubted_before)
     }
 
     /// The region's debt on the bucket.

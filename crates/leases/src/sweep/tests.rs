@@ -19,11 +19,11 @@ fn a_region_acknowledges_a_reduction_only_once_its_leases_fit() {
     apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
     for _ in 0..2 {
         assert_eq!(maintenance_due(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Renew)]);
-        assert!(!sweep.has_fitted(2));
+        assert!(!sweep.have_leases_shrunk_to(2));
     }
     ask(&mut pool, keeping(10));
     assert_eq!(maintenance_due(&mut sweep, &pool, false), []);
-    assert!(sweep.has_fitted(2));
+    assert!(sweep.have_leases_shrunk_to(2));
 }
 
 #[test]
@@ -31,10 +31,10 @@ fn a_reduction_waits_for_the_leases_of_an_ended_incarnation() {
     let (mut pool, mut sweep) = (leased(), Sweep::default());
     apply(&mut pool, 1, set(vec![limit(10, 10, 0)]));
     kept::lose_data(&mut pool, Micros::seconds(11));
-    for (seconds, has_fitted) in [(11, false), (1, true)] {
+    for (seconds, have_leases_shrunk_to) in [(11, false), (1, true)] {
         live(&mut pool, seconds, &[A, B]);
         maintenance_due(&mut sweep, &pool, false);
-        assert_eq!(sweep.has_fitted(2), has_fitted);
+        assert_eq!(sweep.have_leases_shrunk_to(2), have_leases_shrunk_to);
     }
 }
 
@@ -56,7 +56,7 @@ fn a_reduction_covers_the_kept_part_of_an_ended_incarnation() {
     apply(&mut pool, 1, set(vec![kept::keeps(10)]));
     live(&mut pool, 1, &[A, B]);
     assert_eq!(maintenance_due(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Renew)]);
-    assert!(!sweep.has_fitted(2));
+    assert!(!sweep.have_leases_shrunk_to(2));
     kept::ask(&mut pool, keeping(10));
     assert_eq!(maintenance_due(&mut sweep, &pool, false), []);
     assert_eq!(pool.record(BUCKET, A).unwrap().kept.burst.floor(), 5);
@@ -68,8 +68,8 @@ fn a_region_that_leaves_gives_up_its_kept_parts_first() {
     let node = pool.members().next().unwrap().node;
     apply(&mut pool, 1, vec![Op::RemoveRegion(RemoveRegion { region: A, node, presume_dead: false })]);
     assert_eq!(maintenance_due(&mut sweep, &pool, false), [(BUCKET, 0, MaintenanceRequest::Renew)]);
-    assert!(!sweep.has_fitted(2));
+    assert!(!sweep.have_leases_shrunk_to(2));
     kept::ask(&mut pool, keeping(100));
     maintenance_due(&mut sweep, &pool, false);
-    assert!(sweep.has_fitted(2) && !pool.record(BUCKET, A).unwrap().kept.is_any());
+    assert!(sweep.have_leases_shrunk_to(2) && !pool.record(BUCKET, A).unwrap().kept.is_any());
 }

@@ -1,7 +1,7 @@
 //! Keeps a replica's copy of the customer table up to date, from the pieces that the region's main daemon
 //! (the *member*) writes to the store. The copy changes in place, so the replica never holds two.
 
-use super::{Digest, PieceIndex, RecentChanges, digest};
+use super::{Digest, PieceIndex, RecentCustomerChanges, digest};
 use crate::messages::decode;
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -48,7 +48,7 @@ impl CustomersReader {
     pub async fn step(
         &mut self,
         store: &impl ReplicaLink,
-        recent: &RecentChanges,
+        recent: &RecentCustomerChanges,
     ) -> Result<bool, StoreError> {
         if self.apply(recent) {
             return Ok(false);
@@ -67,7 +67,7 @@ impl CustomersReader {
     }
 
     /// Applies the `recent` changes. Returns `false` if they do not continue from the replica's revision.
-    fn apply(&mut self, recent: &RecentChanges) -> bool {
+    fn apply(&mut self, recent: &RecentCustomerChanges) -> bool {
         let known = self.customer_map.revision().checked_sub(recent.since);
         let known = known.filter(|_| self.session == Some(recent.session));
         let Some(new) = known.and_then(|known| recent.changes.get(usize::try_from(known).ok()?..)) else {

@@ -2,7 +2,7 @@
 //! the pieces that have changed, and then an index of all of them. Between passes, changes travel in the
 //! *bulletin*, the main daemon's periodic message to its replicas.
 
-use super::{Digest, PieceIndex, RecentChanges, digest};
+use super::{Digest, PieceIndex, RecentCustomerChanges, digest};
 use crate::messages::{PUBLISH_PERIOD, encode};
 use quorate_clock as clock;
 use quorate_quota::amount::Micros;
@@ -65,9 +65,9 @@ impl CustomersWriter {
     }
 
     /// The latest changes of the `customer_map`, for the next periodic message to replicas.
-    pub fn recent(&self, customer_map: &Customers) -> RecentChanges {
+    pub fn recent(&self, customer_map: &Customers) -> RecentCustomerChanges {
         let changes = customer_map.last_changes_since(self.since);
-        RecentChanges {
+        RecentCustomerChanges {
             session: self.session.nonce,
             indexed: self.indexed.map(|(revision, _)| revision),
             since: customer_map.revision().saturating_sub(u64::try_from(changes.len()).unwrap_or(0)),

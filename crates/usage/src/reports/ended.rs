@@ -23,7 +23,7 @@ const REST_FACTOR: i64 = 10;
 
 /// The progress in deleting the store's keys of windows whose usage is final.
 #[derive(Debug, Default)]
-pub(super) struct EndedKeys {
+pub(super) struct FinalWindowKeyCleanup {
     /// Windows that ended by this cluster time have had their buckets deleted.
     buckets_until: Micros,
     /// Windows that ended by this cluster time have had their usage counts deleted too.
@@ -43,7 +43,7 @@ pub(super) struct EndedWindowsPass {
     steps: i64,
 }
 
-impl EndedKeys {
+impl FinalWindowKeyCleanup {
     pub(super) fn next_at(&self) -> Option<Micros> {
         self.pass.map(|_| self.next_at)
     }

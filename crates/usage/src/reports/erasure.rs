@@ -90,7 +90,7 @@ impl UsageReports {
         // outage.
         let has_just_resumed = !self.store_answered.is_within(super::USAGE_DELAY_MAX, now);
         let awaits_replicas =
-            core.replicas().are_expected() && (has_just_resumed || self.awaits_deferred(core, |_| true, now));
+            core.replicas().are_expected() && (has_just_resumed || self.awaits_outage_charges(core, |_| true, now));
         let search =
             ErasureSearch { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
         let store = region.session_store();

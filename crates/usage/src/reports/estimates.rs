@@ -10,10 +10,10 @@ use quorate_store::StoredCount;
 
 /// After an outage of the store or the daemon, no estimated cost expires for this long, so that its caller
 /// can still report the actual cost.
-pub(super) const CALLERS_HEARD_WITHIN: Micros = Micros::seconds(30);
+pub(super) const ESTIMATE_GRACE_AFTER_OUTAGE: Micros = Micros::seconds(30);
 /// Up to this many ended estimates keep their counts in the store. After a restore from a backup, the pool
 /// settles them again from those counts.
-const ENDED_KEPT: usize = 100_000;
+const ENDED_ESTIMATES_KEPT: usize = 100_000;
 
 /// Builds the report on estimates from the `counts` that a usage report has read in the dataset `dataset_id`.
 /// `None` if there is nothing to tell.
@@ -56,7 +56,7 @@ impl EstimateBookings {
         for booking in own {
             core.metrics().estimates_lapsed.inc_by(booking.is_lapse.into());
             queue_estimate_correction(core, booking);
-            if pool.ended_estimates() > ENDED_KEPT || core.new_buckets().is_half_full() {
+            if pool.ended_estimates() > ENDED_ESTIMATES_KEPT || core.new_buckets().is_half_full() {
                 self.obsolete.push(StoredCount {
                     bucket: booking.estimate,
                     total: 1,
@@ -70,7 +70,7 @@ impl EstimateBookings {
     pub(super) fn take_obsolete(&mut self, pool: &Pool, reported: &[StoredCount]) -> Vec<StoredCount> {
         let is_obsolete = |count: &&StoredCount| match EstimateLabel::decode(&count.label) {
             Some(EstimateLabel::CostReported(_, ReportedCost { until, .. })) => {
-                until.is_some() || pool.ended_estimates() > ENDED_KEPT
+                until.is_some() || pool.ended_estimates() > ENDED_ESTIMATES_KEPT
             }
             _ => false,
         };

@@ -2,7 +2,7 @@
 //! usage may be missing. It reports what became of replicas that may have held usage (their *fates*), and
 //! totals recovered after a data loss.
 
-use super::last_totals::{LastTotals, RecoveredTotals};
+use super::last_totals::{LostUsageRecovery, RecoveredTotals};
 use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_with_report};
@@ -31,7 +31,7 @@ const QUIET_FOR: Micros = Micros::seconds(5);
 #[derive(Default)]
 pub(crate) struct GapReports {
     pub(crate) replicas: Arc<ReplicaUsage>,
-    totals: LastTotals,
+    totals: LostUsageRecovery,
     /// The id of lost store data whose recovered usage totals are on their way to the log, and the buckets
     /// whose usage may still be wrong.
     recovered: Option<(u64, Vec<BucketId>)>,

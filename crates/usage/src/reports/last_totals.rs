@@ -59,14 +59,14 @@ pub(super) struct RecoveredTotals {
 
 /// Watches the store's data, to recover its last usage totals if it is lost.
 #[derive(Default)]
-pub(super) struct LastTotals {
+pub(super) struct LostUsageRecovery {
     watched: Option<WatchedDataset>,
     last_poll: LastOccurrence,
     /// The dataset that was lost, and when the member noticed the loss.
     lost: Option<(WatchedDataset, Micros)>,
 }
 
-impl LastTotals {
+impl LostUsageRecovery {
     /// Whether usage totals of lost data may still come from replicas.
     pub(super) fn are_awaited(&self) -> bool {
         self.lost.is_some()

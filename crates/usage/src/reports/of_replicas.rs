@@ -20,7 +20,7 @@ const CHARGING_MAX: usize = 16_384;
 #[derive(Debug, Default)]
 pub struct ReplicaUsage {
     state: Mutex<ReplicaUsageState>,
-    departure: watch::Sender<Departure>,
+    departure: watch::Sender<ReplicaStopQuery>,
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ struct ReplicaUsageState {
 /// A stopping member's question whether its replicas have stopped too, and the answer from the task that
 /// serves them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Departure {
+enum ReplicaStopQuery {
     #[default]
     NotAsked,
     Asked,
@@ -98,14 +98,14 @@ impl ReplicaUsage {
 
     /// Whether the member is stopping, and waits to hear whether its replicas have stopped too.
     #[must_use]
-    pub fn is_departure_asked(&self) -> bool {
-        *self.departure.borrow() == Departure::Asked
+    pub fn is_replica_stop_queried(&self) -> bool {
+        *self.departure.borrow() == ReplicaStopQuery::Asked
     }
 
     /// Tells the lease loop whether the replicas `are_gone`: none runs, and none can charge the store before
     /// the next member.
-    pub fn answer_departure(&self, are_gone: bool) {
-        self.departure.send_replace(Departure::Answered { are_gone });
+    pub fn answer_replica_stop_query(&self, are_gone: bool) {
+        self.departure.send_replace(ReplicaStopQuery::Answered { are_gone });
     }
 
     fn state(&self) -> MutexGuard<'_, ReplicaUsageState> {
@@ -155,9 +155,9 @@ impl ReplicaUsage {
 
     /// Asks the task that serves the replicas whether all of them have stopped.
     pub(super) async fn are_gone(&self) -> bool {
-        self.departure.send_replace(Departure::Asked);
+        self.departure.send_replace(ReplicaStopQuery::Asked);
         let mut departure = self.departure.subscribe();
-        let answer = departure.wait_for(|departure| *departure != Departure::Asked).await;
-        answer.is_ok_and(|answer| *answer == Departure::Answered { are_gone: true })
+        let answer = departure.wait_for(|departure| *departure != ReplicaStopQuery::Asked).await;
+        answer.is_ok_and(|answer| *answer == ReplicaStopQuery::Answered { are_gone: true })
     }
 }

@@ -10,20 +10,20 @@ use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
 
 /// A lease that is fuller or emptier than the rest of the bucket is left alone if its own refill covers the
 /// difference within this time.
-const EVENS_ITSELF_WITHIN: Micros = Micros::seconds(1);
+const IMBALANCE_REFILLED_WITHIN: Micros = Micros::seconds(1);
 /// A full lease that shrinks keeps room for one request, if that takes at most this percentage of the pool.
 const SMALL_REQUEST_PERCENT: i64 = 25;
 
 impl RatePlanner<'_> {
     /// Shrinks an idle lease that is emptier or fuller than the rest of the bucket.
-    pub(super) fn even_out(&self) -> Option<LeasePlan> {
-        let (burst, tokens) = self.even_lease().filter(|_| self.input.state.now >= self.quiet_at())?;
+    pub(super) fn rebalance_idle_lease(&self) -> Option<LeasePlan> {
+        let (burst, tokens) = self.balanced_lease().filter(|_| self.input.state.now >= self.quiet_at())?;
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
     }
 
-    /// When [`Self::even_out`] is due. `None` while the lease is about as full as the rest of the bucket.
-    pub(super) fn even_out_at(&self) -> Option<Micros> {
-        self.even_lease().map(|_| self.quiet_at())
+    /// When [`Self::rebalance_idle_lease`] is due. `None` while the lease is about as full as the rest of the bucket.
+    pub(super) fn rebalance_at(&self) -> Option<Micros> {
+        self.balanced_lease().map(|_| self.quiet_at())
     }
 
     /// When the bucket will have had no caller and no lease request for [`UNEVEN_FOR`].
@@ -33,7 +33,7 @@ impl RatePlanner<'_> {
 
     /// The burst and level to keep, so that the lease is as full as the rest of the bucket. `None` if it is
     /// already nearly as full.
-    fn even_lease(&self) -> Option<(Tokens, Tokens)> {
+    fn balanced_lease(&self) -> Option<(Tokens, Tokens)> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_promised =
             input.denial_times.is_some() && state.share.burst + self.burst >= input.largest_cost;
@@ -54,7 +54,7 @@ impl RatePlanner<'_> {
         // What the reserve's rate has added to an idle lease makes up for the refill that it will lose.
         let extra = state.share.rate.during(state.now + UNEVEN_FOR - self.quiet_at());
         if (self.spare_tokens() - extra - even).max(even - self.spare_tokens())
-            <= least.max(self.rate.during(EVENS_ITSELF_WITHIN))
+            <= least.max(self.rate.during(IMBALANCE_REFILLED_WITHIN))
         {
             return None;
         }

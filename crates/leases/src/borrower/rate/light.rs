@@ -37,7 +37,7 @@ pub(super) const CHECK_EVERY: Micros = Micros::millis(200);
 impl RatePlanner<'_> {
     /// The demand that a low-demand region reports to get the lease that it needs now, and its
     /// [`LeasePlan::weight`].
-    pub(super) fn demand_if_light(&self) -> (Rate, u32) {
+    pub(super) fn demand_for_low_demand_region(&self) -> (Rate, u32) {
         let (input, state, (rate, burst)) = (self.input, self.input.state, self.view.whole);
         let to_hold = |tokens: Tokens| state.share.rate + rate.mul_div(tokens.or_zero().0, burst.0);
         let for_cluster = to_hold(input.cost_of_requests(CLUSTER_REQUESTS) - state.share.burst);
@@ -83,13 +83,13 @@ impl RatePlanner<'_> {
 
     /// Returns the part of a low-demand region's lease that would overflow, and repeats its demand before the
     /// pool forgets it.
-    pub(super) fn trim_light_lease(&self) -> Option<LeasePlan> {
+    pub(super) fn trim_low_demand_lease(&self) -> Option<LeasePlan> {
         let (input, needed) = (self.input, self.view.due.max(self.burst_floor()));
         let is_surplus =
             self.is_nearly_overflowing() && self.burst - needed > self.burst.percent(TRIM_PERCENT);
         let is_due =
             input.is_used_since_request && input.state.now >= input.exchange.requested_at() + REPORT_EVERY;
         let plan = || if is_surplus { self.shrink_to(needed) } else { self.keep_all() };
-        (self.is_light && !input.state.is_cut_off && (is_surplus || is_due)).then(plan)
+        (self.is_low_demand_region && !input.state.is_cut_off && (is_surplus || is_due)).then(plan)
     }
 }

@@ -37,7 +37,7 @@ impl RatePlanner<'_> {
             LeasePlan { serves_waiting: is_awaited, is_urgent: is_awaited, ..plan }
         });
         let plan = fit.or_else(|| self.restock(stock)).or_else(|| self.return_surplus(stock));
-        plan.or_else(|| self.lease_unheld_part(stock)).or_else(confirm)
+        plan.or_else(|| self.lease_remaining_rate(stock)).or_else(confirm)
     }
 
     /// Below this level the bucket needs a lease request.
@@ -75,7 +75,7 @@ impl RatePlanner<'_> {
             return None;
         }
         let lacks = (wanted - state.level).or_zero();
-        let more = lacks + stock.usual.max(input.crowd_cost()).max(input.demand.during(STOCK_FOR));
+        let more = lacks + stock.usual.max(input.anticipated_queue_cost()).max(input.demand.during(STOCK_FOR));
         let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(LEFTOVER_PERCENT);
         let serves_waiting = is_doubted || free >= self.deficit_of_one_request();
         Some(LeasePlan {
@@ -90,7 +90,7 @@ impl RatePlanner<'_> {
 
     /// Once the bucket is in use, asks for what the pool still holds of the rate, and of the capacity without
     /// tokens.
-    fn lease_unheld_part(&self, stock: TargetStock) -> Option<LeasePlan> {
+    fn lease_remaining_rate(&self, stock: TargetStock) -> Option<LeasePlan> {
         let has_empty_burst = self.view.free_burst > self.view.free_tokens;
         let is_in_use =
             self.burst.is_positive() || has_empty_burst || self.input.state.level < self.unleased_level();

@@ -70,7 +70,7 @@ impl RatePlanner<'_> {
 
     /// Books a turn if callers keep retrying, and an equal part of the bucket is too small for their request.
     pub(super) fn book_turn(&self) -> Option<LeasePlan> {
-        let (state, turns, cost) = (self.input.state, self.turns?, self.input.insisting_cost?);
+        let (state, turns, cost) = (self.input.state, self.turns?, self.input.persistent_retry_cost?);
         let has_room = state.share.burst + self.burst + self.view.free_burst >= cost;
         let are_gone = state.now > self.input.last_demand + GONE_AFTER;
         if are_gone

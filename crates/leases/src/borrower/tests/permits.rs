@@ -31,9 +31,9 @@ fn run_borrower(borrower: &mut Borrower, pool: &mut Pool, later: i64, queued: i6
             stamp_age: Micros::ZERO,
             window: None,
             kind: LeaseKind::Permits,
-            doubted_before: Micros::ZERO,
+            leases_doubted_before: Micros::ZERO,
             is_cut_off: false,
-            saves_ledgers: false,
+            is_short_of_ledgers: false,
         })
         .plan?;
     let LeaseCeiling::Permits(kept) = plan.ceiling else { panic!("{plan:?}") };

@@ -37,9 +37,9 @@ fn plan(
         queued_max: queued.min(Tokens(1)),
         rtt: Micros::millis(50),
         stamp_age: Micros::ZERO,
-        doubted_before: Micros::ZERO,
+        leases_doubted_before: Micros::ZERO,
         is_cut_off: false,
-        saves_ledgers: false,
+        is_short_of_ledgers: false,
     };
     borrower.consider(&situation).plan
 }
