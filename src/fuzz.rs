@@ -109,7 +109,7 @@ pub fn customers(data: &[u8]) {
     use config::customers::{patched, to_json};
     let catalogue = Catalogue::of(EXAMPLES.0.iter().map(|policy| &**policy));
     let read = |row: &Value| patched(("name", None), CustomerTerms::default(), row, &catalogue);
-    for row in crate::cli::customers::read_any(data) {
+    for row in crate::cli::customers::parse_rows_for_fuzzing(data) {
         let Ok(terms) = read(&serde_json::from_str(&row).unwrap_or_default()) else { continue };
         let limits: Value = terms.limits.iter().map(|(policy, own)| (&**policy, to_json(*own))).collect();
         assert_eq!(read(&json!({ "limits": limits })).map(|again| again.limits), Ok(terms.limits));

@@ -129,7 +129,7 @@ impl Node {
         };
         spawn_common_tasks(&role, admin, &mut tasks);
         tasks.spawn_graceful(|stopping| role.clone().catch_up(backlog, stopping));
-        await_confirmation(&role, &mut tasks).await?;
+        await_installation_check(&role, &mut tasks).await?;
         let server = match callers {
             Some((http, grpc)) => Some(role.serve(Listeners { http, grpc }).await?),
             None => None,
@@ -199,7 +199,7 @@ impl Node {
         {
             quorate_logging::warn!("closed connections that did not finish in time");
         }
-        self.role.parts().await_deferred(deadline).await;
+        self.role.parts().await_deferred_charges(deadline).await;
         if !self.leasing.finish(config.drain_within + LEASE_LOOP_GRACE).await {
             quorate_logging::warn!("leases were not returned in time; they will expire");
         }
@@ -217,7 +217,7 @@ impl Node {
 
 /// Starts the check that this Redis belongs to the member's data folder, and waits for it to succeed. Does
 /// not wait if Redis is unreachable.
-async fn await_confirmation(role: &Role, tasks: &mut Tasks) -> Result<(), NodeError> {
+async fn await_installation_check(role: &Role, tasks: &mut Tasks) -> Result<(), NodeError> {
     let Some(guard) = role.parts().installation() else { return Ok(()) };
     let (running, member) = (Arc::clone(guard), role.clone());
     tasks.spawn(async move { running.run(member.parts()).await });

@@ -416,7 +416,7 @@ fn limit_text(amount: &Value, unit: Option<&UnitState>) -> String {
 
 /// The JSON that an import would send for each row of this file.
 #[cfg(any(test, fuzzing))]
-pub(crate) fn read_any(bytes: &[u8]) -> Vec<Box<str>> {
+pub(crate) fn parse_rows_for_fuzzing(bytes: &[u8]) -> Vec<Box<str>> {
     file::parse(&String::from_utf8_lossy(bytes), &["tokens-month"], &file::ColumnChoice::default())
         .0
         .into_iter()

@@ -38,14 +38,14 @@ pub fn redirect(mut arguments: Vec<OsString>) -> Vec<OsString> {
     // envoyproxy/ratelimit.
     let is_swapped_image = matches!(&arguments[..], [_, command] if command == "serve")
         && variable("REDIS_URL").is_some()
-        && variable("QUORATE_CONFIG").is_some_and(|file| is_unmounted(&file));
+        && variable("QUORATE_CONFIG").is_some_and(|file| is_missing_image_config(&file));
     if let Some(last) = arguments.iter().take(2).position(is_ratelimit).or(is_swapped_image.then_some(1)) {
         arguments.splice(..=last, ["quorate", "ratelimit"].map(OsString::from));
     }
     arguments
 }
 
-fn is_unmounted(file: &Path) -> bool {
+fn is_missing_image_config(file: &Path) -> bool {
     file == Path::new(IMAGE_CONFIG) && !file.exists()
 }
 
@@ -54,7 +54,7 @@ fn is_unmounted(file: &Path) -> bool {
 /// # Errors
 /// It cannot start.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let file = args.config.clone().filter(|file| !is_unmounted(file));
+    let file = args.config.clone().filter(|file| !is_missing_image_config(file));
     let own = file.clone();
     let load = move || -> Result<_, ConfigError> {
         ratelimit_env::load(own.as_deref(), &std::env::vars_os().collect::<Vec<_>>())

@@ -18,16 +18,16 @@ pub fn not_ready(core: &Core, store: &StoreHealth) -> Option<String> {
 #[derive(Debug, Default)]
 pub struct EvictionGuard {
     /// Whether Redis has been seen without an eviction policy since the daemon started.
-    has_been_safe: AtomicBool,
+    has_seen_noeviction: AtomicBool,
 }
 
 impl EvictionGuard {
     /// Tells the limiter to refuse or accept the store, by its eviction setting. Call this while the daemon
     /// has a session with the store.
     pub fn update(&self, core: &Core, store: impl FnOnce() -> StoreHealth) {
-        if !self.has_been_safe.load(Ordering::Relaxed) {
+        if !self.has_seen_noeviction.load(Ordering::Relaxed) {
             let evicts = store().evicts.is_some();
-            self.has_been_safe.store(!evicts, Ordering::Relaxed);
+            self.has_seen_noeviction.store(!evicts, Ordering::Relaxed);
             core.faults().refuse_store(evicts);
         }
     }

@@ -44,7 +44,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
             let pool = daemon.raft().pool();
             let pool = pool.read();
             if pool.version() != version || !pool.gateway_configs().eq(&recorded.configs) {
-                (recorded, version, has_changed) = (recorded_in(&pool), pool.version(), true);
+                (recorded, version, has_changed) = (recorded_gateway_state(&pool), pool.version(), true);
             }
             let serving = pool.members().filter(|m| m.phase == MemberPhase::Active && !m.witness);
             serving.map(|member| member.name).collect()
@@ -87,7 +87,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
     }
 }
 
-fn recorded_in(pool: &Pool) -> Recorded {
+fn recorded_gateway_state(pool: &Pool) -> Recorded {
     let policies = pool.policies().map(|view| Arc::clone(view.policy)).collect();
     Recorded { policies, configs: pool.gateway_configs().cloned().collect() }
 }
@@ -100,7 +100,7 @@ fn has_value_stats(followed: &Followed) -> bool {
 /// Checks that the policies of one gateway `source` fit into the cluster, beside those of the operator and of
 /// all other gateways.
 fn check_size(daemon: &MemberDaemon, source: SourceState) -> Result<(), String> {
-    let recorded = recorded_in(&daemon.raft().pool().read());
+    let recorded = recorded_gateway_state(&daemon.raft().pool().read());
     // Treat the region's other sources as having sent nothing, so that their policies stay as they are.
     let mut sources = vec![source];
     sources.resize(

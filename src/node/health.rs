@@ -20,15 +20,15 @@ use tokio::time::Instant;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the quorum must be missing before the region counts as degraded. An ordinary election takes less.
-pub const QUORUM_AFTER: Duration = Duration::from_secs(3);
+pub const NO_QUORUM_DEGRADES_AFTER: Duration = Duration::from_secs(3);
 /// The cause of degradation while calls to Redis fail, so that `on_store_failure` decides.
 pub const ENFORCEMENT: &str = "enforcement";
 /// How long calls to Redis must fail before the region counts as degraded. A planned failover of Redis takes
 /// less.
-pub const ENFORCEMENT_AFTER: Duration = Duration::from_secs(3);
+pub const STORE_FAILURE_DEGRADES_AFTER: Duration = Duration::from_secs(3);
 /// How long lease requests must keep committing late before the region counts as degraded. The effect of a
 /// single stall ends sooner.
-pub const SLOW_AFTER: Duration = Duration::from_secs(5);
+pub const LATE_LEASES_DEGRADE_AFTER: Duration = Duration::from_secs(5);
 /// A lasting cause of degradation is logged again this often, so that the tail of the log shows it.
 const REMIND_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -53,13 +53,13 @@ struct Inputs<'a> {
 const CHECKS: [Check; 13] = [
     Check { cause: "disk", after: Duration::ZERO, find: disk },
     Check { cause: "upgrade", after: Duration::from_secs(2), find: upgrade },
-    Check { cause: Degradation::QUORUM, after: QUORUM_AFTER, find: quorum },
+    Check { cause: Degradation::QUORUM, after: NO_QUORUM_DEGRADES_AFTER, find: quorum },
     Check { cause: "restore", after: Duration::ZERO, find: restore },
     Check { cause: "clock", after: Duration::from_secs(2), find: |inputs| inputs.admin.clock_problem() },
     Check { cause: "fail_open", after: Duration::ZERO, find: fail_open },
-    Check { cause: ENFORCEMENT, after: ENFORCEMENT_AFTER, find: enforcement },
+    Check { cause: ENFORCEMENT, after: STORE_FAILURE_DEGRADES_AFTER, find: enforcement },
     Check { cause: "capacity", after: Duration::from_secs(3), find: capacity },
-    Check { cause: "slow", after: SLOW_AFTER, find: slow },
+    Check { cause: "slow", after: LATE_LEASES_DEGRADE_AFTER, find: slow },
     Check {
         cause: "policy_file",
         after: Duration::ZERO,

@@ -210,7 +210,7 @@ impl MemberDaemon {
         if core.metrics().ready.get() == 0 && self.awaits_gateway() {
             why.push("gateway: no configuration is in force yet; see `quorate status`".into());
         }
-        if progress.epoch.is_some() && !progress.is_filling || self.resumes_alone(status) {
+        if progress.epoch.is_some() && !progress.is_filling || self.resumes_without_quorum(status) {
             self.joined.store(true, Ordering::Relaxed);
         } else if !self.joined.load(Ordering::Relaxed) && !status.suspended && self.parts.is_attached() {
             why.push("raft: the region has not joined the cluster yet; is there a leader?".into());
@@ -230,7 +230,7 @@ impl MemberDaemon {
 
     /// Whether the member should decide without a quorum: it had joined before its restart, and has found no
     /// quorum since.
-    fn resumes_alone(&self, status: &RaftStatus) -> bool {
+    fn resumes_without_quorum(&self, status: &RaftStatus) -> bool {
         if self.parts.uptime_ms() < JOIN_WITHIN_MS || !status.is_partitioned() || !self.can_decide() {
             return false;
         }

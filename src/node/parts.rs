@@ -160,10 +160,10 @@ impl NodeParts {
     /// Waits for two things, or until the `deadline`. The store must have taken the charges that
     /// `allow_and_count` has deferred. Prepaid credit must have paid for what was admitted beyond the plans'
     /// quotas.
-    pub async fn await_deferred(&self, deadline: StopDeadline) {
+    pub async fn await_deferred_charges(&self, deadline: StopDeadline) {
         let charges = &self.core.metrics().deferred_charges;
         let is_pending = || charges.get() > 0 || self.core.first_window_in_debt().is_some();
-        deadline.await_sent(DaemonKind::of(&self.config) == DaemonKind::Member, is_pending).await;
+        deadline.await_charges_sent(DaemonKind::of(&self.config) == DaemonKind::Member, is_pending).await;
     }
 
     pub fn is_draining(&self) -> bool {

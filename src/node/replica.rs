@@ -2,7 +2,7 @@
 //! main daemon) through the Redis that they share. It runs no Raft, takes no leases and has no disk.
 
 use super::error::NodeError;
-use super::health::{CauseTracker, ENFORCEMENT, ENFORCEMENT_AFTER, QUORUM_AFTER, unreachable_shards};
+use super::health::{CauseTracker, ENFORCEMENT, STORE_FAILURE_DEGRADES_AFTER, NO_QUORUM_DEGRADES_AFTER, unreachable_shards};
 use super::parts::NodeParts;
 use super::tasks::Tasks;
 use quorate_quota::amount::Micros;
@@ -71,7 +71,7 @@ impl Replica {
 
     /// The answer to an operator who asks a replica about the cluster, which it cannot show. It gives the
     /// member's address, or says that the member is silent.
-    pub fn where_to_ask(&self) -> String {
+    pub fn member_referral_text(&self) -> String {
         let place = self.follower.admin_url().map(|url| format!(" at {url}")).unwrap_or_default();
         let silence = self.follower.member_silence().filter(|silence| *silence > MEMBER_SILENT_AFTER);
         // Without Redis a replica hears nothing, although its member may be healthy.
@@ -101,8 +101,8 @@ impl Replica {
             let lacks_leases = *is_ready.borrow() && self.parts.core().link().is_pool_stale();
             let found = lacks_leases.then(|| NO_LEASES.to_owned());
             let degraded = [
-                no_leases.update(Degradation::QUORUM, QUORUM_AFTER, found),
-                away.update(ENFORCEMENT, ENFORCEMENT_AFTER, unreachable_shards(&self.store.health())),
+                no_leases.update(Degradation::QUORUM, NO_QUORUM_DEGRADES_AFTER, found),
+                away.update(ENFORCEMENT, STORE_FAILURE_DEGRADES_AFTER, unreachable_shards(&self.store.health())),
             ];
             self.parts.set_degraded(degraded.into_iter().flatten().collect());
             tokio::select! {

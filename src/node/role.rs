@@ -57,7 +57,7 @@ impl Role {
             Self::Member(_, source) => admin::member_routes(source.clone(), access.clone())
                 .merge(admin::fail_open_routes(source.clone(), access.clone()))
                 .merge(admin::customer_routes(source, access.clone())),
-            Self::Replica(replica) => admin::replica_routes(move || replica.where_to_ask()),
+            Self::Replica(replica) => admin::replica_routes(move || replica.member_referral_text()),
             Self::Standalone(_) => Router::new(),
         };
         admin::router(Arc::new(self.clone()), own, access)

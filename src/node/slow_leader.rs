@@ -1,6 +1,6 @@
 //! Replaces a Raft leader that stays slow.
 
-use super::health::SLOW_AFTER;
+use super::health::LATE_LEASES_DEGRADE_AFTER;
 use super::member::MemberDaemon;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub async fn run(daemon: Arc<MemberDaemon>) {
     let (mut pause, mut handed_over) = (PAUSE_MIN, None::<Instant>);
     while progress.wait_for(|progress| progress.is_slow).await.is_ok() {
         let recovery = async { progress.wait_for(|progress| !progress.is_slow).await.is_ok() };
-        match timeout(SLOW_AFTER, recovery).await {
+        match timeout(LATE_LEASES_DEGRADE_AFTER, recovery).await {
             Ok(true) => continue,
             // The lease loop has ended.
             Ok(false) => return,

@@ -6,13 +6,13 @@ use tokio::time::{Instant, sleep};
 
 /// The time from the stop signal to the deadline. The supervisors in `deploy` allow at least 30 s, which
 /// leaves a few seconds for the exit.
-const AFTER_SIGNAL: Duration = Duration::from_secs(25);
+const DEADLINE_AFTER_SIGNAL: Duration = Duration::from_secs(25);
 /// The least time from the end of `drain_wait` to the deadline. systemd and the Helm chart allow at least 20
 /// s.
-const AFTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
+const DEADLINE_AFTER_DRAIN_WAIT: Duration = Duration::from_secs(15);
 /// How long a stopping member (a region's main daemon) waits for Redis to take its deferred charges. This is
 /// short, since it can save the rest to disk and still has leases to return.
-const MEMBER_WAIT: Duration = Duration::from_secs(4);
+const MEMBER_CHARGES_WAIT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// The time at which a stopping daemon gives up on the charges that it has not sent to its store.
@@ -22,7 +22,7 @@ pub struct StopDeadline(Instant);
 impl StopDeadline {
     /// The deadline of a stop that begins now.
     pub fn new(drain_wait: Duration) -> Self {
-        Self(Instant::now() + AFTER_SIGNAL.max(drain_wait + AFTER_DRAIN_WAIT))
+        Self(Instant::now() + DEADLINE_AFTER_SIGNAL.max(drain_wait + DEADLINE_AFTER_DRAIN_WAIT))
     }
 
     pub fn remaining(self) -> Duration {
@@ -30,8 +30,8 @@ impl StopDeadline {
     }
 
     /// Waits until no deferred charge is pending, or until the deadline. A member waits only briefly.
-    pub async fn await_sent(self, is_member: bool, is_pending: impl Fn() -> bool) {
-        let until = if is_member { Instant::now() + MEMBER_WAIT } else { self.0 };
+    pub async fn await_charges_sent(self, is_member: bool, is_pending: impl Fn() -> bool) {
+        let until = if is_member { Instant::now() + MEMBER_CHARGES_WAIT } else { self.0 };
         while is_pending() && Instant::now() < until {
             sleep(POLL_INTERVAL).await;
         }
@@ -48,7 +48,7 @@ mod tests {
         let (began, drain_wait) = (Instant::now(), Duration::from_secs(drain_wait));
         let deadline = StopDeadline::new(drain_wait);
         sleep(drain_wait).await;
-        deadline.await_sent(is_member, || began.elapsed().as_secs() < sent).await;
+        deadline.await_charges_sent(is_member, || began.elapsed().as_secs() < sent).await;
         (began.elapsed().as_secs(), (began.elapsed() + deadline.remaining()).as_secs())
     }
 

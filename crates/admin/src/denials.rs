@@ -13,7 +13,7 @@ mod hour;
 
 pub use erasure::was_just_erased;
 pub use history::{
-    CustomerDenialTotal, DenialHistory, DenialSpan, DenialSpans, KEPT_MINUTES, RANKED_MINUTES,
+    CustomerDenialTotal, DenialHistory, DenialSpan, DenialSpans, DENIALS_KEPT_MINUTES, DENIALS_RANKED_MINUTES,
     hour_and_minute,
 };
 pub use hour::MINUTES;
@@ -88,7 +88,7 @@ pub async fn read<T: Send + 'static>(
     reader: impl FnOnce(&DenialHistory) -> T + Send + 'static,
 ) -> Option<T> {
     let history = timeout(WAIT_MAX, lock(admin)).await.ok()?;
-    update(admin, history, new_counts(admin), |history| reader(history)).await
+    update(admin, history, take_new_denial_counts(admin), |history| reader(history)).await
 }
 
 /// Saves new denials until `stopping`, and then once more.
@@ -122,7 +122,7 @@ pub async fn save_denials(admin: Arc<Admin>, mut stopping: watch::Receiver<bool>
 
 /// Saves the new denials by customer. Returns the first failure.
 async fn save(admin: &Admin) -> Option<std::io::Error> {
-    let (history, new) = (lock(admin).await, new_counts(admin));
+    let (history, new) = (lock(admin).await, take_new_denial_counts(admin));
     if new.is_empty() && history.is_saved(minute(admin)) {
         return None;
     }
@@ -130,7 +130,7 @@ async fn save(admin: &Admin) -> Option<std::io::Error> {
     let folder = admin.config().data_dir.join(FOLDER);
     let failures = spawn_blocking(move || files::save(&folder, changes)).await.ok()?;
     let mut history = lock(admin).await;
-    failures.iter().for_each(|(hour, _)| history.save_again(*hour));
+    failures.iter().for_each(|(hour, _)| history.mark_for_rewrite(*hour));
     failures.into_iter().next().map(|(_, error)| error)
 }
 
@@ -159,7 +159,7 @@ async fn lock_buckets(admin: &Admin) -> OwnedMutexGuard<BucketArchive> {
 
 /// Takes the new counts of denials by customer, of this daemon and its replicas. A standby has counts only
 /// while it has taken over its region.
-fn new_counts(admin: &Admin) -> Vec<Tally> {
+fn take_new_denial_counts(admin: &Admin) -> Vec<Tally> {
     admin.serving_core().map(|core| core.denial_log().drain()).unwrap_or_default()
 }
 
@@ -196,7 +196,7 @@ async fn update<T: Send + 'static>(
     let now = minute(admin);
     let erasures = admin.raft().pool().read().erasures().clone();
     let work = move || {
-        erasure::drop_late(&mut new, &erasures, now);
+        erasure::drop_late_erased_denials(&mut new, &erasures, now);
         history.add(new, &customer_map, now);
         then(&mut history)
     };

@@ -49,7 +49,7 @@ impl Report {
         let cpu: Map<String, Value> = self
             .cpu
             .iter()
-            .map(|(name, time)| (name.clone(), micros_each(*time, total.decided()).into()))
+            .map(|(name, time)| (name.clone(), micros_per_decision(*time, total.decided()).into()))
             .collect();
         json!({
             "loop": if self.rate.is_some() { "open" } else { "closed" },
@@ -121,7 +121,7 @@ impl fmt::Display for Report {
             )?;
         }
         for (name, time) in &self.cpu {
-            writeln!(f, "CPU of {name}: {:.1} µs a decision", micros_each(*time, total.decided()))?;
+            writeln!(f, "CPU of {name}: {:.1} µs a decision", micros_per_decision(*time, total.decided()))?;
         }
         Ok(())
     }
@@ -162,7 +162,7 @@ fn duration_text(time: Duration) -> String {
     }
 }
 
-fn micros_each(time: Duration, decided: u64) -> f64 {
+fn micros_per_decision(time: Duration, decided: u64) -> f64 {
     if decided == 0 { 0.0 } else { time.as_secs_f64() * 1e6 / decided as f64 }
 }
 

@@ -39,7 +39,7 @@ pub(super) fn describe(policy: &Policy) -> String {
 }
 
 /// Says how many buckets fit into the usage table, for a policy that only meters usage in windows of `per`.
-pub(super) fn rows_of_meter(policy: &Policy, per: Period) -> String {
+pub(super) fn meter_rows_text(policy: &Policy, per: Period) -> String {
     let (windows, room) = (windows_kept(policy.keeps_usage.unwrap_or_default(), per), USAGE_ROWS_MAX);
     let buckets = i64::try_from(room).unwrap_or(i64::MAX) / windows;
     format!(

@@ -39,8 +39,8 @@ impl<'a> Partition<'a> {
             OnPartition::Local => {
                 "a cut-off region serves the whole limit, less what it knows to be used".into()
             }
-            OnPartition::Keep if self.policy.has_liveness_leases() => self.with_kept_lease(),
-            OnPartition::Keep if self.policy.has_standing_allotments() => self.with_kept_allotment(),
+            OnPartition::Keep if self.policy.has_liveness_leases() => self.kept_lease_text(),
+            OnPartition::Keep if self.policy.has_standing_allotments() => self.kept_allotment_text(),
             OnPartition::Keep | OnPartition::Reserve => format!("{}; {}", self.cost(), self.prevention()),
         }
     }
@@ -69,7 +69,7 @@ impl<'a> Partition<'a> {
         self.policy.scale.count(share.cap()).to_string()
     }
 
-    fn with_kept_lease(&self) -> String {
+    fn kept_lease_text(&self) -> String {
         let kept = match (self.is_only_region(), self.policy.on_partition) {
             (true, None) => "their whole lease (half, if Redis can fail over)",
             (true, Some(_)) => "their whole lease",
@@ -82,7 +82,7 @@ impl<'a> Partition<'a> {
         )
     }
 
-    fn with_kept_allotment(&self) -> String {
+    fn kept_allotment_text(&self) -> String {
         let kept = if self.is_only_region() { "their lease" } else { "up to half of the pool" };
         let (reserve, local) = (self.reserve(), self.local());
         format!(

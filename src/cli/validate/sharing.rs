@@ -10,10 +10,10 @@ use serde_json::{Value as Json, json};
 
 /// How many requests are assumed to arrive together. The tokens that a flood leaves to others protect a
 /// request only if they cover this many times its cost.
-const REQUESTS_PER_CLUMP: i64 = 5;
+const SIMULTANEOUS_REQUESTS: i64 = 5;
 
 /// How much of a full bucket one class of `yield` can take.
-struct ClassRoom {
+struct YieldClassAllowance {
     name: String,
     /// The tokens that the class must leave in the bucket for classes with priority over it.
     leaves: i64,
@@ -23,7 +23,7 @@ struct ClassRoom {
 
 /// The figures of a token bucket with `yield` or `fair_by`, in whole tokens.
 struct SharingFigures {
-    classes: Vec<ClassRoom>,
+    classes: Vec<YieldClassAllowance>,
     /// The fewest tokens that one tenant's flood of requests leaves to others, if one region has the whole
     /// bucket.
     kept: i64,
@@ -44,7 +44,7 @@ impl SharingFigures {
         let room = |&(class, floor): &(Class, Floor)| {
             let leaves = floor.fixed.of_tokens(burst);
             let at_once = (burst - leaves).mul_div(all, all + i64::from(floor.for_tenants().0));
-            ClassRoom {
+            YieldClassAllowance {
                 name: sharing.name_of(class),
                 leaves: leaves.floor(),
                 at_once: at_once.floor().max(1),
@@ -61,7 +61,7 @@ impl SharingFigures {
 
     /// The largest cost of a request that another tenant's flood cannot crowd out.
     fn largest_protected(&self) -> i64 {
-        self.kept / REQUESTS_PER_CLUMP
+        self.kept / SIMULTANEOUS_REQUESTS
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) fn lines(policy: &Policy) -> Vec<(&'static str, Option<String>)> {
     let Some((figures, sharing)) = SharingFigures::of(policy).zip(policy.floors()) else {
         return vec![("pause:", pause)];
     };
-    let yields = figures.classes.iter().skip(1).map(|ClassRoom { name, leaves, .. }| {
+    let yields = figures.classes.iter().skip(1).map(|YieldClassAllowance { name, leaves, .. }| {
         format!("{} leaves {leaves} in the bucket", name.escape_debug())
     });
     let yields = Some(Vec::from_iter(yields).join("; ")).filter(|line| !line.is_empty());
@@ -109,7 +109,7 @@ pub(super) fn to_json(policy: &Policy) -> Option<Json> {
         json!({ "pause_max_ms": policy.sharing.as_ref()?.pause_max.map(|most| most.ceil_millis()) });
     if let Some(figures) = SharingFigures::of(policy) {
         let class =
-            |room: &ClassRoom| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
+            |room: &YieldClassAllowance| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
         json["classes"] = figures.classes.iter().map(class).collect();
         json["kept_from_a_flood"] = figures.kept.into();
         json["largest_protected_cost"] = figures.largest_protected().into();

@@ -19,7 +19,7 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
     let title = format!("{} ({})", policy.name, policy.mode_name());
     let Some(division) = policy.divide(&regions) else {
         if let Some(per) = policy.meter {
-            let (keys, rows) = (matches(policy), super::customers::rows_of_meter(policy, per));
+            let (keys, rows) = (matches(policy), super::customers::meter_rows_text(policy, per));
             return format!(
                 "{title}: {}, which never denies; {keys}\n  {:<10} {rows}\n",
                 policy.limit_text(),
@@ -44,12 +44,12 @@ pub(super) fn describe(policy: &Policy, topology: &Topology) -> String {
                 )
             }),
         ),
-        ("bound:", Some(bound(policy, &division, &regions) + &extra_terms(policy, &division))),
+        ("bound:", Some(bound(policy, &division, &regions) + &extra_bound_text(policy, &division))),
         ("then:", policy.then.as_ref().map(|name| format!("`{name}` pays what this quota cannot"))),
         ("waits:", Some(waits(policy, &division, topology) + &single_region_note(policy, &division))),
         ("partition:", Partition::of(policy, topology).map(|partition| partition.line())),
         ("no Redis:", without_store(policy).map(Into::into)),
-        ("no share:", without_share(policy, &division, &regions)),
+        ("no share:", regions_without_share(policy, &division, &regions)),
     ];
     let lines = lines
         .into_iter()
@@ -96,7 +96,7 @@ fn bound(policy: &Policy, division: &Division, regions: &[RegionName]) -> String
 }
 
 /// Says in words what settings other than `max_overshoot` add to the bound.
-fn extra_terms(policy: &Policy, division: &Division) -> String {
+fn extra_bound_text(policy: &Policy, division: &Division) -> String {
     let mut text = String::new();
     if policy.on_partition == Some(OnPartition::Local) {
         let limit = match policy.period() {
@@ -169,7 +169,7 @@ fn without_store(policy: &Policy) -> Option<&'static str> {
 }
 
 /// Names the regions whose fixed share of a `split` limit is too small for one request.
-fn without_share(policy: &Policy, division: &Division, regions: &[RegionName]) -> Option<String> {
+fn regions_without_share(policy: &Policy, division: &Division, regions: &[RegionName]) -> Option<String> {
     if division.pooled || !division.burst.is_positive() {
         return None;
     }

@@ -30,7 +30,7 @@ type SavedConfigs = Vec<((Arc<str>, Arc<str>), Arc<[Policy]>)>;
 /// Records which counters in Redis each policy uses. It is saved in the store after [`SavedConfigs`]. Earlier
 /// releases neither read nor write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct CountAssignments {
+struct PolicyCounterNames {
     /// When this store was upgraded from an earlier release, or zero if none has used it: see
     /// [`upgraded_at`].
     upgraded_at: Micros,
@@ -39,7 +39,7 @@ struct CountAssignments {
     counted_as: Option<BTreeMap<Arc<str>, Option<Arc<str>>>>,
 }
 
-impl CountAssignments {
+impl PolicyCounterNames {
     /// Sets which counters each policy uses. A policy that is new to this store continues the counters of a
     /// broader policy that matched its requests before.
     fn assign(&mut self, policies: &mut [Policy]) {
@@ -98,12 +98,12 @@ async fn save(
     store: &AnyStore,
     followed: &Followed,
     saves_configs: bool,
-) -> Result<(SavedConfigs, CountAssignments), StoreError> {
+) -> Result<(SavedConfigs, PolicyCounterNames), StoreError> {
     let before = store.read_note().await?;
     let (mut saved, rest): (SavedConfigs, _) = postcard::take_from_bytes(&before).unwrap_or_default();
     let mut counts = postcard::from_bytes(rest).unwrap_or_else(|_| {
         let upgraded_at = upgraded_at(store);
-        CountAssignments { upgraded_at, counted_as: (upgraded_at == Micros::ZERO).then(BTreeMap::new) }
+        PolicyCounterNames { upgraded_at, counted_as: (upgraded_at == Micros::ZERO).then(BTreeMap::new) }
     });
     for source in followed.sources.iter().filter(|source| saves_configs && source.problem.is_none()) {
         let Some(policies) = &source.policies else { continue };

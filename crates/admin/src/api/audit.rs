@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long one page of the audit may scan for buckets. The remaining buckets are left to the next page.
-const PAGE_TIME: Duration = Duration::from_secs(3);
+const AUDIT_PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 /// How many usage rows the scan reads before it yields to other tasks.
 const ROWS_STEP: usize = 2_048;
 /// The pause before a bucket that seems unbalanced is read again. The difference may be transient: a request
@@ -36,7 +36,7 @@ pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, 
         return Err(ApplyError::Unavailable("the cluster has no time yet; try again".into()));
     }
     let selection = UsageSelection::new(admin, UsageQuery { policy, customer, ..UsageQuery::default() })?;
-    let mut scan = BucketScan { selection, after, is_done: false, until: Instant::now() + PAGE_TIME };
+    let mut scan = BucketScan { selection, after, is_done: false, until: Instant::now() + AUDIT_PAGE_TIME_MAX };
     let (mut checks, mut suspects, mut left) = (Vec::new(), Vec::new(), limit);
     while left > 0 && suspects.len() < BUCKETS_MAX {
         let buckets = scan.take(left.min(BUCKETS_MAX)).await;

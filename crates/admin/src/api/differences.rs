@@ -101,7 +101,7 @@ impl<'a> Differences<'a> {
             if old.limit == new.limit && old.slides_over() != new.slides_over() {
                 return Some(format!("`{name}` counts in another way in `split` than with a pool: {effect}"));
             }
-            if allowance(old).is_some() && !counts_alike(old, new) {
+            if allowance(old).is_some() && !uses_same_buckets(old, new) {
                 return Some(format!("`{name}` has other keys, windows or another kind of limit: {effect}"));
             }
             if old.period().is_some() && old.scale == Scale::Micro && new.needs_whole_scale() {
@@ -185,7 +185,7 @@ fn allowance(policy: &Policy) -> Option<&'static str> {
 }
 
 /// Whether two versions of a policy use the same buckets.
-pub(super) fn counts_alike(old: &Policy, new: &Policy) -> bool {
+pub(super) fn uses_same_buckets(old: &Policy, new: &Policy) -> bool {
     let same_kind = match (&old.limit, &new.limit) {
         _ if old.slides_over().or(new.slides_over()).is_some() => old.slides_over() == new.slides_over(),
         (Limit::Quota(old), Limit::Quota(new)) => (old.per, old.algorithm) == (new.per, new.algorithm),
@@ -193,10 +193,10 @@ pub(super) fn counts_alike(old: &Policy, new: &Policy) -> bool {
     };
     same_kind
         && old.customer_key() == new.customer_key()
-        && old.matches.iter().map(in_ids).eq(new.matches.iter().map(in_ids))
+        && old.matches.iter().map(bucket_id_parts).eq(new.matches.iter().map(bucket_id_parts))
 }
 
 /// The parts of a `match` entry that go into a bucket's id, apart from the request's value.
-fn in_ids(key: &KeyMatch) -> (&str, Option<&str>, Option<quorate_quota::policy::Group>) {
+fn bucket_id_parts(key: &KeyMatch) -> (&str, Option<&str>, Option<quorate_quota::policy::Group>) {
     (&key.key, key.value.shared_as(), key.value.group())
 }

@@ -9,7 +9,7 @@ use super::known_names;
 use super::proposal::{COMMIT_TIMEOUT, audit_note, await_applied, check_feature_level};
 use super::resets::spent_by_region;
 use crate::Admin;
-use crate::denials::KEPT_MINUTES;
+use crate::denials::DENIALS_KEPT_MINUTES;
 use crate::overview::STALE_AFTER;
 use crate::status::bucket_denials;
 use futures::future::join_all;
@@ -29,15 +29,15 @@ use tokio::time::Instant;
 /// The usual time until no copy of an erased name is left. Replicas may send charges for a minute after an
 /// outage. Then each region searches its store for the name, and each member replaces its log with a
 /// snapshot.
-const GONE_WITHIN: Micros = Micros::seconds(120);
+const ERASED_WITHIN: Micros = Micros::seconds(120);
 /// An erasure's estimated duration grows by one second for each this many ledgers, customers and usage rows.
-const ITEMS_PER_SECOND: i64 = 10_000;
+const ERASED_ITEMS_PER_SECOND: i64 = 10_000;
 /// The most prepaid balances that one erasure empties. Each needs a query to every region.
 const CREDITS_MAX: usize = 64;
 /// The key that `quorate usage --customer` matches in a policy without a `customer_key`.
 const DEFAULT_CUSTOMER_KEY: &str = "customer";
 /// The places from which Quorate cannot erase a name, as the answer lists them.
-const NOT_ERASED: [&str; 4] = [
+const PLACES_NOT_ERASED: [&str; 4] = [
     "backups from `quorate snapshot save`, copies of a `data_dir`, and exports",
     "logs, traces and metrics that were collected",
     "Redis' append-only file until its next rewrite, and its earlier dumps",
@@ -53,11 +53,11 @@ pub(super) async fn erase(
     let (WriteOptions { by, reason, dry_run }, id) = (options, CustomerId::of(stored));
     let keys = customer_keys(&admin.raft().pool().read());
     let names = ErasedNames::of(id, &keys);
-    let all_denials = TimeRange { from: Some(Minute::now().plus(-KEPT_MINUTES).start()), to: None };
+    let all_denials = TimeRange { from: Some(Minute::now().plus(-DENIALS_KEPT_MINUTES).start()), to: None };
     let (activity, other_rows, credits, is_recorded) = tokio::join!(
         activity::gather(admin, &name, stored, all_denials),
         other_rows(admin, id, names.clone()),
-        emptied_credits(admin, (&name, id)),
+        ops_to_empty_credits(admin, (&name, id)),
         bucket_denials::has_name(admin, id, keys.clone()),
     );
     let other_rows = other_rows?;
@@ -67,7 +67,7 @@ pub(super) async fn erase(
         let pool = pool.read();
         let has_called = is_recorded || known_names::has_called(&activity);
         if other_rows.is_empty() && !known_names::has_trace(&pool, id, &names) && !has_called {
-            return Err(nothing_known(&name, &activity.incomplete));
+            return Err(unknown_name_error(&name, &activity.incomplete));
         }
         let others = other_rows.iter().filter_map(|bucket| pool.usage().row(*bucket));
         let rows = Vec::from_iter(pool.usage().rows(Some(id), None).chain(others));
@@ -93,7 +93,7 @@ pub(super) async fn erase(
         })
         .await;
     }
-    let takes = GONE_WITHIN + Micros::seconds(i64::try_from(size).unwrap_or(0) / ITEMS_PER_SECOND);
+    let takes = ERASED_WITHIN + Micros::seconds(i64::try_from(size).unwrap_or(0) / ERASED_ITEMS_PER_SECOND);
     Ok(CustomerErased {
         dry_run,
         registered: activity.registered,
@@ -101,7 +101,7 @@ pub(super) async fn erase(
         money,
         gone_by: time_text(clock::wall() + takes),
         waits_for: unavailable_regions(admin),
-        out_of_reach: NOT_ERASED.map(str::to_owned).into(),
+        out_of_reach: PLACES_NOT_ERASED.map(str::to_owned).into(),
     })
 }
 
@@ -132,7 +132,7 @@ async fn other_rows(admin: &Admin, id: CustomerId, names: ErasedNames) -> Result
 
 /// The operations that set each of the customer's prepaid balances to 0. Balances that were never used need
 /// none.
-async fn emptied_credits(admin: &Admin, (name, id): (&str, CustomerId)) -> Vec<SetBucket> {
+async fn ops_to_empty_credits(admin: &Admin, (name, id): (&str, CustomerId)) -> Vec<SetBucket> {
     let mut credits = Vec::new();
     {
         let pool = admin.raft().pool();
@@ -170,7 +170,7 @@ fn unavailable_regions(admin: &Admin) -> Vec<String> {
     unavailable_regions.map(|peer| &peer.region).chain(own).map(ToString::to_string).collect()
 }
 
-fn nothing_known(name: &str, silent_regions: &[String]) -> ApplyError {
+fn unknown_name_error(name: &str, silent_regions: &[String]) -> ApplyError {
     let doubt = match silent_regions {
         [] => String::new(),
         _ => format!(", or try again once {} can tell of its denials", silent_regions.join(", ")),

@@ -18,7 +18,7 @@ use quorate_server::state::{FailOpenOrder, FailOpenState, rfc3339};
 /// The most `fail-open` orders in force at a time. The list must stay short because replicas read it every
 /// second.
 const ORDERS_MAX: usize = 64;
-const WHY_NOT_PERMITS: &str =
+const STRICT_PERMITS_REFUSAL: &str =
     "a region that is cut off has only its reserve of `strict` permits; give them `mode: approximate`";
 
 impl FailOpenSource for Admin {
@@ -77,7 +77,7 @@ fn check(admin: &Admin, policy: Option<&str>) -> Result<(), ApplyError> {
         Some(active) if !admin.raft().pool().read().limits().may_be_pooled(active.id) => {
             "it has no pool, so a partition takes nothing from it"
         }
-        Some(active) if active.count.is_some() && !is_approximate(&active.policy) => WHY_NOT_PERMITS,
+        Some(active) if active.count.is_some() && !is_approximate(&active.policy) => STRICT_PERMITS_REFUSAL,
         Some(_) => return Ok(()),
     };
     Err(ApplyError::Refused(format!("`{name}` cannot fail open: {why}")))
@@ -120,7 +120,7 @@ fn warnings(core: &Core, orders: &[FailOpenOrder]) -> Vec<String> {
     );
     let withholding =
         short_list(open().filter(|p| losses.withheld.contains_key(&p.id)).map(|p| &p.policy.name));
-    let permits = permits.map(|names| format!("not opened: {names}, because {WHY_NOT_PERMITS}"));
+    let permits = permits.map(|names| format!("not opened: {names}, because {STRICT_PERMITS_REFUSAL}"));
     let withholding = withholding.map(|names| format!("what is withheld stays so: {names}"));
     permits.into_iter().chain(withholding).collect()
 }

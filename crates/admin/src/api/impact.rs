@@ -6,7 +6,7 @@
 
 mod replay;
 
-use super::differences::{Differences, counts_alike};
+use super::differences::{Differences, uses_same_buckets};
 use super::proposal::blocking;
 use super::usage::buckets_by_policy;
 use crate::Admin;
@@ -134,7 +134,7 @@ impl ImpactQuery {
     /// Whether the new quota keeps what its tenants have used in the running windows.
     fn keeps_counts(&self) -> bool {
         let is_fixed = matches!(self.new.limit, Limit::Quota(of) if of.algorithm == Algorithm::FixedWindow);
-        is_fixed && self.source.name == self.new.name && counts_alike(&self.source, &self.new)
+        is_fixed && self.source.name == self.new.name && uses_same_buckets(&self.source, &self.new)
     }
 
     fn reads_usage(&self) -> bool {

@@ -15,7 +15,7 @@ mod tests;
 pub(super) use removal::of_removal;
 
 use super::activity::only_bucket;
-use super::differences::{cost_warning, counts_alike, is_billed};
+use super::differences::{cost_warning, uses_same_buckets, is_billed};
 use crate::Admin;
 use cohorts::{CohortSample, Cohorts, TopUps};
 use quorate_pool::Usage;
@@ -72,7 +72,7 @@ pub(super) fn at_stake(
     let known: BTreeSet<&str> = before.iter().map(|old| &*old.name).collect();
     let by_name: BTreeMap<&str, &Policy> = next.iter().map(|new| (&*new.name, &**new)).collect();
     let added_any = Vec::from_iter(next.iter().filter(|new| !known.contains(&*new.name)).map(|new| &**new));
-    let added = Vec::from_iter(added_any.iter().copied().filter(|new| is_sold(new)));
+    let added = Vec::from_iter(added_any.iter().copied().filter(|new| is_paid_limit(new)));
     let cohorts = &Cohorts::new(snapshot, None, before.iter().chain(next));
     let with_rows = LazyCell::new(|| snapshot.usage.policies());
     let mut money_at_stake = Vec::new();
@@ -86,19 +86,19 @@ pub(super) fn at_stake(
         let has_rows = || with_rows.contains(&*old.name);
         let unenforced = kept.and_then(|new| unenforced(old, new)).filter(|_| has_customers || has_rows());
         money_at_stake.extend(unenforced.or_else(|| unbilled(old, kept, &added_any).filter(|_| has_rows())));
-        if !is_sold(old) {
+        if !is_paid_limit(old) {
             continue;
         }
         let renamed = || added.iter().copied().find(|new| is_replaced_by(old, new));
         match kept.or_else(renamed) {
-            Some(new) if new.name == old.name && counts_alike(old, new) => {
+            Some(new) if new.name == old.name && uses_same_buckets(old, new) => {
                 money_at_stake.extend(raised_starting_credit(cohorts, old, new));
                 money_at_stake.extend(credit_without_quota(cohorts, old, (before, next)));
             }
             new if old.is_prepaid() => {
-                money_at_stake.extend(replaced_credit(cohorts, old, new.filter(|new| is_sold(new))))
+                money_at_stake.extend(replaced_credit(cohorts, old, new.filter(|new| is_paid_limit(new))))
             }
-            Some(new) if is_sold(new) => money_at_stake.extend(replaced_quota(cohorts, old, new)),
+            Some(new) if is_paid_limit(new) => money_at_stake.extend(replaced_quota(cohorts, old, new)),
             _ => {
                 let sample = cohorts.sample(&[old], TopUps::Count);
                 money_at_stake.extend(lost_top_ups(&sample, &cohorts.balances(&sample, old), old, None));
@@ -123,7 +123,7 @@ fn unenforced(old: &Policy, new: &Policy) -> Option<MoneyState> {
     } else {
         return None;
     };
-    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(money_item_without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// The money at stake if a policy stops counting usage, or keeps it for less time. `kept` is the policy's
@@ -142,7 +142,7 @@ fn unbilled(old: &Policy, kept: Option<&Policy>, added: &[&Policy]) -> Option<Mo
         Some(new) if new.keeps_usage < Some(keep) => "keeps usage for less time; export older rows first",
         Some(_) => return None,
     };
-    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(money_item_without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// Whether the `new` version matches fewer requests than the `old`: it needs a further key, or other values.
@@ -172,17 +172,17 @@ fn credit_beside_quota(
     let charges_alike = |quota: &&Arc<Policy>| {
         (&quota.domain, &quota.matches, &quota.cost) == (&credit.domain, &credit.matches, &credit.cost)
     };
-    let quota = next.iter().filter(charges_alike).find(|quota| is_sold(quota) && !quota.is_prepaid())?;
+    let quota = next.iter().filter(charges_alike).find(|quota| is_paid_limit(quota) && !quota.is_prepaid())?;
     let (credit_name, quota) = (&credit.name, &quota.name);
     let text = format!(
         "`{credit_name}` is charged for every request, also for those within `{quota}`, and denies all who have \
          no credit; add `then: {credit_name}` to `{quota}`"
     );
-    Some(without_amount(credit, MoneyState::DOUBLED, 0, text))
+    Some(money_item_without_amount(credit, MoneyState::DOUBLED, 0, text))
 }
 
 /// Whether customers pay for the policy's limit: it is an enforced quota or credit with a `customer_key`.
-fn is_sold(policy: &Policy) -> bool {
+fn is_paid_limit(policy: &Policy) -> bool {
     policy.plans.is_some() && policy.period().is_some() && !policy.shadow
 }
 
@@ -203,10 +203,10 @@ fn replaced_credit(cohorts: &Cohorts<'_>, old: &Policy, new: Option<&Policy>) ->
     // Cap at the base amount: what a customer has bought under `new` is not given away.
     let again = before.amounts(sample, |id, was| after(id).left.saturating_sub(was.left).min(after(id).base));
     let fix = "keep its name, `match` keys and `customer_key` to keep the balances";
-    let voided = before.sum_if_any(old, MoneyState::VOIDED, voided, |sum, customers| {
+    let voided = before.money_item_if_nonzero(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its balances: this voids {sum} of credit of {customers}; {fix}")
     });
-    let again = before.sum_if_any(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
+    let again = before.money_item_if_nonzero(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
         format!("hands out its starting credit again: this gives away {sum} to {customers}; {fix}")
     });
     voided.into_iter().chain(again).collect()
@@ -222,7 +222,7 @@ fn replaced_quota(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Vec<Mone
     };
     let again = before.amounts(sample, |id, was| was.used.min(left(id)));
     let voided = lost_top_ups(sample, &before, old, Some(&after));
-    let again = before.sum_if_any(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
+    let again = before.money_item_if_nonzero(old, MoneyState::GIVEN_AWAY, again, |sum, customers| {
         format!("forgets what was used: this gives away {sum} to {customers}, who can spend it again")
     });
     voided.into_iter().chain(again).collect()
@@ -238,7 +238,7 @@ fn lost_top_ups(
 ) -> Option<MoneyState> {
     let kept = |id| after.and_then(|after| after.of.get(&id)).map_or(0, |balance| balance.bought);
     let voided = before.amounts(sample, |id, was| was.bought.saturating_sub(kept(id)));
-    before.sum_if_any(old, MoneyState::VOIDED, voided, |sum, customers| {
+    before.money_item_if_nonzero(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("loses its top-ups: this voids {sum} of {customers}; add them again afterwards")
     })
 }
@@ -252,7 +252,7 @@ fn changed_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
         "`{}` has another unit: every {before} of its limits, balances and usage becomes {after}",
         old.name
     );
-    Some(without_amount(
+    Some(money_item_without_amount(
         old,
         if is.per > was.per { MoneyState::VOIDED } else { MoneyState::GIVEN_AWAY },
         0,
@@ -263,7 +263,7 @@ fn changed_unit(old: &Policy, new: &Policy) -> Option<MoneyState> {
 /// The money at stake if the policy's `cost` changes. It has no amount, since the future costs of requests
 /// are unknown.
 fn changed_cost(old: &Policy, new: &Policy) -> Option<MoneyState> {
-    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
+    Some(money_item_without_amount(old, MoneyState::GIVEN_AWAY, 0, cost_warning(old, new)?))
 }
 
 /// The money at stake if a condition or a price changes. It has no amount, since the number of affected
@@ -288,7 +288,7 @@ fn changed_conditions(
     } else {
         return None;
     };
-    Some(without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
+    Some(money_item_without_amount(old, MoneyState::GIVEN_AWAY, 0, format!("`{}` {effect}", old.name)))
 }
 
 /// The money at stake if a limit is lowered, which takes effect at once. Only registered customers count,
@@ -296,7 +296,7 @@ fn changed_conditions(
 fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<MoneyState> {
     let (customer_map, offered, kept) =
         (&cohorts.snapshot.customer_map, &old.plans.as_ref()?.amounts, &new.plans.as_ref()?.amounts);
-    let is_resized = (&old.limit, offered) != (&new.limit, kept) && counts_alike(old, new);
+    let is_resized = (&old.limit, offered) != (&new.limit, kept) && uses_same_buckets(old, new);
     (is_resized && !new.shadow && !new.is_prepaid()).then_some(())?;
     let is_lower = |id: CustomerId| {
         let [was, is] = [old, new].map(|policy| customer_map.base_limit(policy, id).amount());
@@ -318,7 +318,7 @@ fn lowered_limit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> Option<Mo
             old.name,
             customers_text(count)
         );
-        Some(without_amount(old, MoneyState::LOWERED, count, text))
+        Some(money_item_without_amount(old, MoneyState::LOWERED, count, text))
     })
 }
 
@@ -330,17 +330,17 @@ fn voided_quota(
     lowered: &CohortSample,
     cause: &str,
 ) -> Option<MoneyState> {
-    let buckets = is_sold(old).then(|| cohorts.buckets(lowered, old))?;
+    let buckets = is_paid_limit(old).then(|| cohorts.buckets(lowered, old))?;
     let [before, after] = [old, new].map(|policy| cohorts.snapshot.balances_in(&buckets, policy));
     let voided = lowered.amounts(|id| before.left(id).saturating_sub(after.left(id)));
     let instead = if new.then.is_some() { ", whose credit pays instead and is not returned" } else { "" };
-    before.sum_if_any(old, MoneyState::VOIDED, voided, |sum, customers| {
+    before.money_item_if_nonzero(old, MoneyState::VOIDED, voided, |sum, customers| {
         format!("{cause}: this voids {sum} in the running windows of {customers}{instead}")
     })
 }
 
 /// An item of the money at stake whose amount is unknown.
-fn without_amount(policy: &Policy, effect: &str, customers: u64, text: String) -> MoneyState {
+fn money_item_without_amount(policy: &Policy, effect: &str, customers: u64, text: String) -> MoneyState {
     let (policy, effect) = (policy.name.to_string(), effect.to_owned());
     MoneyState { policy, effect, amount: 0, customers, exact: false, text }
 }
@@ -363,7 +363,7 @@ fn raised_starting_credit(cohorts: &Cohorts<'_>, old: &Policy, new: &Policy) -> 
         quota_of(&customer_map.base_limit(new, id))
             .saturating_sub(quota_of(&customer_map.base_limit(old, id)))
     };
-    before.sum_if_any(old, MoneyState::GIVEN_AWAY, sample.amounts(raises), |sum, customers| {
+    before.money_item_if_nonzero(old, MoneyState::GIVEN_AWAY, sample.amounts(raises), |sum, customers| {
         format!(
             "has a higher starting credit: this gives away {sum} to {customers} who are registered already"
         )
@@ -467,7 +467,7 @@ impl Balances {
     }
 
     /// Like [`Self::sum`], but `None` if the sum is 0.
-    fn sum_if_any(
+    fn money_item_if_nonzero(
         &self,
         policy: &Policy,
         effect: &str,

@@ -70,7 +70,7 @@ async fn try_apply(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolici
     }
     let differences = Differences::between(&in_force.policies, &policies);
     if differences.0.is_empty() && in_force.version > 0 {
-        return leave_unchanged(admin, &in_force, change.dry_run).await;
+        return confirm_unchanged_policies(admin, &in_force, change.dry_run).await;
     }
     check_stores(admin, &differences).map_err(ApplyError::Refused)?;
     let total = in_force.policies.iter().filter(|policy| !in_force.is_from_gateway(policy)).count();
@@ -128,7 +128,7 @@ async fn try_apply(admin: &Admin, change: &PolicyChange) -> Result<AppliedPolici
 ///
 /// This daemon may be cut off and have missed a change, so the Raft log must confirm its policy version. It
 /// proposes a probe: a change that expects an impossible version. The refusal names the true version.
-async fn leave_unchanged(
+async fn confirm_unchanged_policies(
     admin: &Admin,
     in_force: &PoliciesInForce,
     dry_run: bool,

@@ -153,7 +153,7 @@ impl UsageSelection {
             gaps::list((&selection.usage, &selection.gaps), &names, selection.span(), now);
         if !has_removed {
             selection.check_keys()?;
-            selection.owner = selection.only_owner();
+            selection.owner = selection.only_selected_customer();
         }
         Ok(selection)
     }
@@ -234,7 +234,7 @@ impl UsageSelection {
 
     /// Whether the usage row passes the query's `above` and `left_below` filters. If either is set, a row
     /// whose window has ended passes only if the query has a time range.
-    fn is_near_limit(&self, row: &UsageRow<'_>) -> bool {
+    fn passes_limit_filters(&self, row: &UsageRow<'_>) -> bool {
         if self.above.is_none() && self.left_below.is_none() {
             return true;
         }
@@ -292,7 +292,7 @@ impl UsageSelection {
     }
 
     /// The one customer to which the query limits all selected policies, if there is one.
-    fn only_owner(&self) -> Option<CustomerId> {
+    fn only_selected_customer(&self) -> Option<CustomerId> {
         let owner = |policy: &Arc<Policy>| {
             let key = policy.customer_key()?;
             let given = self.query.values.iter().find(|(of, _)| of == key).map(|(_, value)| value);
@@ -346,7 +346,7 @@ impl UsageSelection {
                 .as_ref()
                 .is_none_or(|customer| has(self.customer_key(name), customer) || is_in_bucket_id(customer))
             && values.iter().all(|(key, value)| has(key, value))
-            && self.is_near_limit(row)
+            && self.passes_limit_filters(row)
     }
 
     /// The regions whose usage in this row may be wrong, because they have lost some or their clock was

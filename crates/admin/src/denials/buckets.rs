@@ -13,8 +13,8 @@ pub use peaks::{Peaks, allowance};
 pub use search::{DeniedBucket, PeakSeries, RegionBucketDenials};
 
 use super::files;
-use super::history::{HourNumber, KEPT_MINUTES, hour_and_minute};
-use hour::BucketHour;
+use super::history::{HourNumber, DENIALS_KEPT_MINUTES, hour_and_minute};
+use hour::HourOfBucketDenials;
 use peaks::{Peak, PeakKey};
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
 use quorate_limiter::denial_log::Minute;
@@ -43,7 +43,7 @@ pub struct NewDenials {
 #[derive(Debug)]
 pub struct BucketArchive {
     folder: PathBuf,
-    hours: BTreeMap<HourNumber, BucketHour>,
+    hours: BTreeMap<HourNumber, HourOfBucketDenials>,
     /// The hours with unsaved changes. `save_at` says when they are due to be saved.
     unsaved: BTreeSet<HourNumber>,
     save_at: Option<Instant>,
@@ -78,7 +78,7 @@ impl BucketArchive {
         };
         self.save_at = Some(self.save_at.map_or(due, |at| at.min(due)));
         let (number, minute) = hour_and_minute(now);
-        let mut more = BucketHour::of(new_denials, minute);
+        let mut more = HourOfBucketDenials::of(new_denials, minute);
         more.erase(erased);
         if !self.hours.contains_key(&number) {
             self.hours.insert(number, self.read(number).into_owned());
@@ -95,9 +95,9 @@ impl BucketArchive {
 
     /// Writes the hours that have changed, and removes those that are too old.
     pub fn save(&mut self, now: Minute) -> io::Result<()> {
-        let (running, oldest) = (hour_and_minute(now).0, hour_and_minute(now.plus(-KEPT_MINUTES)).0);
+        let (running, oldest) = (hour_and_minute(now).0, hour_and_minute(now.plus(-DENIALS_KEPT_MINUTES)).0);
         self.hours.retain(|number, _| *number >= oldest);
-        self.hours.iter_mut().filter(|(number, _)| **number != running).for_each(|(_, hour)| hour.fit_file());
+        self.hours.iter_mut().filter(|(number, _)| **number != running).for_each(|(_, hour)| hour.shrink_to_file_capacity());
         if self.pruned_in.replace(running) != Some(running) {
             let old = files::numbers(&self.folder).filter(|number| *number < oldest);
             Vec::from_iter(old).into_iter().try_for_each(|number| files::remove(&self.folder, number))?;
@@ -138,25 +138,25 @@ impl BucketArchive {
 
     pub fn search(&self, selection: &DenialSelection) -> RegionBucketDenials {
         let (first, last) = selection.hours;
-        let numbers = (first..=last).take(hour_and_minute(Minute(KEPT_MINUTES)).0 as usize + 3);
+        let numbers = (first..=last).take(hour_and_minute(Minute(DENIALS_KEPT_MINUTES)).0 as usize + 3);
         search::search(numbers.map(|number| (number, self.read(number))), selection)
     }
 
-    fn read(&self, number: HourNumber) -> Cow<'_, BucketHour> {
+    fn read(&self, number: HourNumber) -> Cow<'_, HourOfBucketDenials> {
         if let Some(hour) = self.hours.get(&number) {
             return Cow::Borrowed(hour);
         }
         let read = files::read_whole(&self.folder, number);
         let hour = read
             .ok()
-            .and_then(|bytes| bytes.map_or(Some(BucketHour::default()), |bytes| BucketHour::decode(&bytes)));
-        Cow::Owned(hour.unwrap_or_else(BucketHour::damaged))
+            .and_then(|bytes| bytes.map_or(Some(HourOfBucketDenials::default()), |bytes| HourOfBucketDenials::decode(&bytes)));
+        Cow::Owned(hour.unwrap_or_else(HourOfBucketDenials::damaged))
     }
 
     /// Writes an hour's file, and returns its size.
-    fn write(&self, number: HourNumber, mut hour: BucketHour) -> io::Result<usize> {
+    fn write(&self, number: HourNumber, mut hour: HourOfBucketDenials) -> io::Result<usize> {
         hour.hide_values();
-        hour.fit_file();
+        hour.shrink_to_file_capacity();
         let bytes = hour.encode();
         files::replace(&self.folder, number, &bytes).map(|()| bytes.len())
     }

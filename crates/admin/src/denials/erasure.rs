@@ -2,7 +2,7 @@
 //! down. An *erasure* is an operator's order to delete a customer's name and data. Erasures are numbered.
 
 use super::{
-    FOLDER, lock, lock_buckets, minute, new_bucket_denials, new_counts, save, update, update_buckets,
+    FOLDER, lock, lock_buckets, minute, new_bucket_denials, take_new_denial_counts, save, update, update_buckets,
 };
 use crate::Admin;
 use quorate_limiter::denial_log::{Minute, Tally};
@@ -19,10 +19,10 @@ use tokio::task::spawn_blocking;
 /// lies beside the denials' folder.
 const EXTENSION: &str = "erased";
 /// A replica normally sends its counts of denials to the region's main daemon within this time.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
+const REPLICA_COUNTS_SENT_WITHIN: Duration = Duration::from_secs(2);
 /// The longest time for which a replica keeps counts of denials that it cannot send to the region's main
 /// daemon.
-const KEPT_BY_REPLICAS: Micros = Micros::seconds(2 * 3_600);
+const REPLICA_COUNTS_KEPT_FOR: Micros = Micros::seconds(2 * 3_600);
 
 #[derive(Default)]
 pub(super) struct Eraser {
@@ -44,7 +44,7 @@ impl Eraser {
         let done = self.done.filter(|done| *done < last)?;
         let names: ErasedNames = admin.raft().pool().read().erasures().after(done).collect();
         if !admin.replicas().is_empty() {
-            tokio::time::sleep(HANDED_OVER_WITHIN).await;
+            tokio::time::sleep(REPLICA_COUNTS_SENT_WITHIN).await;
         }
         let (archive, erased) = (lock_buckets(admin).await, names.clone());
         let erase =
@@ -53,7 +53,7 @@ impl Eraser {
             return Some(error);
         }
         let history = lock(admin).await;
-        update(admin, history, new_counts(admin), move |history| history.erase(|id| names.contains(id)))
+        update(admin, history, take_new_denial_counts(admin), move |history| history.erase(|id| names.contains(id)))
             .await?;
         if let Some(error) = save(admin).await {
             return Some(error);
@@ -67,7 +67,7 @@ impl Eraser {
 
 /// The erasures that are so recent that replicas may still hold counts of denials for the erased names.
 pub(super) fn recent(erasures: &Erasures, now: Minute) -> impl Iterator<Item = &Erasure> {
-    erasures.since(now.start() - KEPT_BY_REPLICAS)
+    erasures.since(now.start() - REPLICA_COUNTS_KEPT_FOR)
 }
 
 /// Whether this customer was erased recently, under all these request `keys`. The files of denials may then
@@ -80,7 +80,7 @@ pub fn was_just_erased(admin: &Admin, customer: CustomerId, keys: &[Arc<str>]) -
 
 /// Drops from `tallies` the denials of erased customers that replicas counted before the erasure but have
 /// sent only now.
-pub(super) fn drop_late(tallies: &mut [Tally], erasures: &Erasures, now: Minute) {
+pub(super) fn drop_late_erased_denials(tallies: &mut [Tally], erasures: &Erasures, now: Minute) {
     for erasure in recent(erasures, now) {
         for tally in tallies.iter_mut().filter(|tally| tally.minute < Minute::at(erasure.at)) {
             tally.by_cause.retain(|(customer, ..), _| *customer != erasure.customer);

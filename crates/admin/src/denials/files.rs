@@ -1,11 +1,11 @@
 //! Stores the counts of denied requests on disk: one file for each hour, named by the hour's number.
 //!
 //! A file is a series of frames, which add up to the hour. A frame is a length, a CRC-32 and an encoded
-//! [`CustomerHour`]. A damaged frame loses the rest of its file. Appends are not synced, because the Raft log
+//! [`HourOfCustomerDenials`]. A damaged frame loses the rest of its file. Appends are not synced, because the Raft log
 //! needs the disk more. The files of the denials by bucket have one frame each.
 
 use super::history::{DenialHistory, HourFileChange, HourNumber};
-use super::hour::CustomerHour;
+use super::hour::HourOfCustomerDenials;
 use quorate_os::durable;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -53,7 +53,7 @@ pub fn read_whole(folder: &Path, number: HourNumber) -> io::Result<Option<Vec<u8
     let mut bytes = Vec::new();
     match read_into(&folder.join(name(number)), &mut bytes) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.and_then(|_| Ok(Some(unframed(&bytes).ok_or(ErrorKind::InvalidData)?.0.to_vec()))),
+        result => result.and_then(|_| Ok(Some(split_first_frame(&bytes).ok_or(ErrorKind::InvalidData)?.0.to_vec()))),
     }
 }
 
@@ -62,12 +62,12 @@ fn read_into(path: &Path, bytes: &mut Vec<u8>) -> io::Result<usize> {
 }
 
 /// Reads an hour's file. Also returns whether the file is exactly one undamaged frame.
-fn read(path: &Path) -> (CustomerHour, bool) {
+fn read(path: &Path) -> (HourOfCustomerDenials, bool) {
     let mut bytes = Vec::new();
     let is_read = read_into(path, &mut bytes).is_ok();
-    let (mut hour, mut rest, mut frames) = (CustomerHour::default(), &bytes[..], 0);
-    while let Some((frame, after)) = unframed(rest)
-        && let Some(more) = CustomerHour::decode(frame)
+    let (mut hour, mut rest, mut frames) = (HourOfCustomerDenials::default(), &bytes[..], 0);
+    while let Some((frame, after)) = split_first_frame(rest)
+        && let Some(more) = HourOfCustomerDenials::decode(frame)
     {
         hour.append(&more);
         (rest, frames) = (after, frames + 1);
@@ -118,7 +118,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
 }
 
 /// Splits `bytes` into the first frame's body and the rest. `None` if that frame is damaged.
-fn unframed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_first_frame(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;
     let (body, rest) = rest.split_at_checked(u32::from_le_bytes(*length).try_into().ok()?)?;

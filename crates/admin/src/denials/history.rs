@@ -7,7 +7,7 @@
 //! minutes, and only then do the largest hours drop counts. So a flood of denials damages only the hours in
 //! which it lasts.
 
-use super::hour::{CountGroup, CustomerHour, HourCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
+use super::hour::{DenialCountGroup, HourOfCustomerDenials, CustomerDenialCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
 use quorate_quota::customers::{CustomerId, Customers, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
@@ -17,10 +17,10 @@ use std::ops::Range;
 
 const HOUR: i64 = MINUTES as i64;
 const DAY: i64 = 24 * HOUR;
-pub const KEPT_MINUTES: i64 = 14 * DAY;
+pub const DENIALS_KEPT_MINUTES: i64 = 14 * DAY;
 /// How far back the ranking of the most denied customers looks. Free users' names are kept only this long,
 /// since only the ranking needs them.
-pub const RANKED_MINUTES: i64 = DAY;
+pub const DENIALS_RANKED_MINUTES: i64 = DAY;
 /// The most counts in all closed hours together: first the limit for registered customers, then that for free
 /// users.
 const CLOSED_COUNTS_MAX: [usize; 2] = [1_000_000, 250_000];
@@ -70,7 +70,7 @@ pub struct DenialSpans {
     pub is_incomplete: bool,
 }
 
-/// What to do with an hour's file. The bytes are an encoded [`CustomerHour`].
+/// What to do with an hour's file. The bytes are an encoded [`HourOfCustomerDenials`].
 #[derive(Debug)]
 pub enum HourFileChange {
     Append(Vec<u8>),
@@ -81,7 +81,7 @@ pub enum HourFileChange {
 /// One region's denied requests of the last 14 days, by hour and customer.
 #[derive(Debug, Default)]
 pub struct DenialHistory {
-    hours: BTreeMap<HourNumber, KeptHour>,
+    hours: BTreeMap<HourNumber, HourWithFileState>,
     /// The hours whose files are out of date.
     changed: BTreeSet<HourNumber>,
     pruned_at: Option<Minute>,
@@ -89,10 +89,10 @@ pub struct DenialHistory {
 
 /// One hour's denials in memory, with the state of its file.
 #[derive(Debug, Default)]
-struct KeptHour {
-    hour: CustomerHour,
+struct HourWithFileState {
+    hour: HourOfCustomerDenials,
     /// The counts and names that were added since the file was last written.
-    unsaved: CustomerHour,
+    unsaved: HourOfCustomerDenials,
     /// How many more bytes may be appended to the file. With 0, the next change replaces it.
     room: usize,
     has_appended_frames: bool,
@@ -100,14 +100,14 @@ struct KeptHour {
 
 impl DenialHistory {
     /// Adds an hour that was read from its file. The file will be rewritten unless it `is_compact`.
-    pub fn restore(&mut self, number: HourNumber, hour: CustomerHour, is_compact: bool) {
-        self.hours.insert(number, KeptHour { hour, ..KeptHour::default() });
+    pub fn restore(&mut self, number: HourNumber, hour: HourOfCustomerDenials, is_compact: bool) {
+        self.hours.insert(number, HourWithFileState { hour, ..HourWithFileState::default() });
         self.changed.extend((!is_compact).then_some(number));
     }
 
     /// Adds new counts, and drops or merges old ones once a minute.
     pub fn add(&mut self, tallies: Vec<Tally>, customer_map: &Customers, now: Minute) {
-        let mut additions = BTreeMap::<HourNumber, CustomerHour>::new();
+        let mut additions = BTreeMap::<HourNumber, HourOfCustomerDenials>::new();
         for Tally { minute, by_cause, names, refused } in tallies {
             let (number, at) = hour_and_minute(minute);
             let more = additions.entry(number).or_default();
@@ -115,7 +115,7 @@ impl DenialHistory {
             more.names.extend(names);
             for ((customer, policy, reason), (requests, detail)) in by_cause {
                 let requests = requests.try_into().unwrap_or(u32::MAX);
-                let count = HourCount { customer, policy, reason, first: at, last: at, requests, detail };
+                let count = CustomerDenialCount { customer, policy, reason, first: at, last: at, requests, detail };
                 more.parts[usize::from(customer_map.get(customer).is_none())].push(count);
             }
             for (part, from) in more.parts.iter_mut().zip([Refused::Anybody, Refused::Strangers]) {
@@ -126,7 +126,7 @@ impl DenialHistory {
             let kept = self.hours.entry(number).or_default();
             // Sort only the counts. Sorting the whole hour would drop names before it is known how often each
             // was denied.
-            more.parts.iter_mut().for_each(CountGroup::sort);
+            more.parts.iter_mut().for_each(DenialCountGroup::sort);
             for ((part, more), room) in kept.hour.parts.iter().zip(&mut more.parts).zip(MINUTE_COUNTS_MAX) {
                 part.drop_excess_of(more, room);
             }
@@ -145,17 +145,17 @@ impl DenialHistory {
     /// Drops the hours that are too old, and shrinks the closed hours to the capacities in `rooms`: the most
     /// counts of registered customers, and of free users.
     fn prune(&mut self, now: Minute, rooms: [usize; 2]) {
-        let kept = self.hours.split_off(&hour_and_minute(now.plus(-KEPT_MINUTES)).0);
+        let kept = self.hours.split_off(&hour_and_minute(now.plus(-DENIALS_KEPT_MINUTES)).0);
         self.changed.extend(std::mem::replace(&mut self.hours, kept).into_keys());
         // A replica's clock may be a little ahead.
         let open = hour_and_minute(now.plus(-HOUR)).0..=hour_and_minute(now.plus(1)).0;
         let mut closed: Vec<_> = self.hours.iter_mut().filter(|(number, _)| !open.contains(number)).collect();
-        let ranked_from = hour_and_minute(now.plus(-RANKED_MINUTES)).0;
+        let ranked_from = hour_and_minute(now.plus(-DENIALS_RANKED_MINUTES)).0;
         for (number, kept) in &mut closed {
             if **number < ranked_from && !std::mem::take(&mut kept.hour.names).is_empty() {
                 self.changed.insert(**number);
             }
-            kept.hour.parts.iter_mut().for_each(CountGroup::shrink);
+            kept.hour.parts.iter_mut().for_each(DenialCountGroup::shrink);
             kept.room = 0;
             self.changed.extend(kept.has_appended_frames.then_some(**number));
         }
@@ -200,13 +200,13 @@ impl DenialHistory {
     /// Takes the changes that bring the files up to date.
     pub fn take_changes(&mut self) -> Vec<(HourNumber, HourFileChange)> {
         let change = |number| {
-            (number, self.hours.get_mut(&number).map_or(HourFileChange::Remove, KeptHour::take_change))
+            (number, self.hours.get_mut(&number).map_or(HourFileChange::Remove, HourWithFileState::take_change))
         };
         std::mem::take(&mut self.changed).into_iter().map(change).collect()
     }
 
     /// Marks an hour whose file could not be written, so that the next save replaces the file whole.
-    pub fn save_again(&mut self, number: HourNumber) {
+    pub fn mark_for_rewrite(&mut self, number: HourNumber) {
         self.hours.entry(number).and_modify(|kept| kept.room = 0);
         self.changed.insert(number);
     }
@@ -218,7 +218,7 @@ impl DenialHistory {
         for (start, wanted, hour) in self.hours_in(within) {
             let counts = hour.parts.iter().flat_map(|part| part.of(customer));
             found.counts.extend(counts.filter(|count| minutes(count.first, count.last) & wanted != 0).map(
-                |&HourCount { policy, reason, first, last, requests, detail, .. }| {
+                |&CustomerDenialCount { policy, reason, first, last, requests, detail, .. }| {
                     let length = u32::from(last.saturating_sub(first)) + 1;
                     DenialSpan(start.plus(first.into()), length, policy, reason, requests.into(), detail)
                 },
@@ -249,7 +249,7 @@ impl DenialHistory {
     }
 
     /// Each hour with its first minute, and a bit mask of its minutes that are `within` the range.
-    fn hours_in(&self, within: &Range<Minute>) -> impl Iterator<Item = (Minute, u64, &CustomerHour)> {
+    fn hours_in(&self, within: &Range<Minute>) -> impl Iterator<Item = (Minute, u64, &HourOfCustomerDenials)> {
         self.hours.iter().filter_map(move |(number, kept)| {
             let start = Minute(number.saturating_mul(HOUR));
             let wanted = (0..MINUTES).filter(|at| within.contains(&start.plus((*at).into())));
@@ -259,7 +259,7 @@ impl DenialHistory {
     }
 }
 
-impl KeptHour {
+impl HourWithFileState {
     fn take_change(&mut self) -> HourFileChange {
         let more = std::mem::take(&mut self.unsaved).encode();
         let left = self.room.checked_sub(more.len() + super::files::HEAD_BYTES);

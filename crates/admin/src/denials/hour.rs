@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 pub const MINUTES: u8 = 60;
-/// The most [`HourCount`]s that begin in one minute: first the limit for registered customers, then that for
+/// The most [`CustomerDenialCount`]s that begin in one minute: first the limit for registered customers, then that for
 /// free users.
 pub const MINUTE_COUNTS_MAX: [usize; 2] = [4_096, 2_048];
 /// The most names of free users in one hour. Beyond that, only the half with the most denials is kept.
@@ -18,12 +18,12 @@ pub const NAMES_MAX: usize = 1_024;
 /// The requests of one customer or free user that one policy denied for one reason. This is a stored format,
 /// so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HourCount {
+pub struct CustomerDenialCount {
     pub customer: CustomerId,
     pub policy: u32,
     pub reason: Reason,
     /// The first and the last minute of the hour with such a denial. They differ only after
-    /// [`CountGroup::merge_minutes`].
+    /// [`DenialCountGroup::merge_minutes`].
     pub first: u8,
     pub last: u8,
     pub requests: u32,
@@ -35,18 +35,18 @@ pub struct HourCount {
 /// One hour's counts of denials, either of all registered customers or of all free users. This is a stored
 /// format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CountGroup {
-    /// The counts, sorted by [`HourCount::key`], which is unique.
-    counts: Vec<HourCount>,
+pub struct DenialCountGroup {
+    /// The counts, sorted by [`CustomerDenialCount::key`], which is unique.
+    counts: Vec<CustomerDenialCount>,
     /// A bit mask of the hour's minutes for which counts are missing.
     lost: u64,
 }
 
 /// An hour's denials, or an addition to them. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CustomerHour {
+pub struct HourOfCustomerDenials {
     /// The denials of registered customers, and then those of free users.
-    pub parts: [CountGroup; 2],
+    pub parts: [DenialCountGroup; 2],
     /// The lowest revision of the customer list that was used in this hour to tell registered customers from
     /// free users. A customer that has not changed since that revision has all its counts in `parts[0]`.
     pub revision: Option<u64>,
@@ -55,7 +55,7 @@ pub struct CustomerHour {
     pub names: Names,
 }
 
-impl HourCount {
+impl CustomerDenialCount {
     fn cause(&self) -> (CustomerId, u32, Reason) {
         (self.customer, self.policy, self.reason)
     }
@@ -81,16 +81,16 @@ pub fn minutes(first: u8, last: u8) -> u64 {
     (first..=last.min(MINUTES - 1)).fold(0, |bits, minute| bits | 1 << minute)
 }
 
-impl CountGroup {
+impl DenialCountGroup {
     pub fn size(&self) -> usize {
         self.counts.len()
     }
 
-    pub fn counts(&self) -> &[HourCount] {
+    pub fn counts(&self) -> &[CustomerDenialCount] {
         &self.counts
     }
 
-    pub fn of(&self, customer: CustomerId) -> impl Iterator<Item = &HourCount> {
+    pub fn of(&self, customer: CustomerId) -> impl Iterator<Item = &CustomerDenialCount> {
         let from = self.counts.partition_point(|count| count.customer < customer);
         self.counts.iter().skip(from).take_while(move |count| count.customer == customer)
     }
@@ -104,13 +104,13 @@ impl CountGroup {
     }
 
     /// Appends a count. The group is unsorted until the next [`Self::sort`].
-    pub fn push(&mut self, count: HourCount) {
+    pub fn push(&mut self, count: CustomerDenialCount) {
         self.counts.push(count);
     }
 
     pub fn sort(&mut self) {
         // This sort merges runs, so adding a few counts to many takes linear time.
-        self.counts.sort_by_key(HourCount::key);
+        self.counts.sort_by_key(CustomerDenialCount::key);
         self.join(|count, later| count.key() == later.key());
     }
 
@@ -120,7 +120,7 @@ impl CountGroup {
         let mut taken = [0_usize; 1 << u8::BITS];
         self.counts.iter().for_each(|count| taken[usize::from(count.first)] += 1);
         more.counts.retain(|count| {
-            let is_new = self.counts.binary_search_by_key(&count.key(), HourCount::key).is_err();
+            let is_new = self.counts.binary_search_by_key(&count.key(), CustomerDenialCount::key).is_err();
             taken[usize::from(count.first)] += usize::from(is_new);
             let fits = !is_new || taken[usize::from(count.first)] <= room;
             more.lost |= if fits { 0 } else { minutes(count.first, count.last) };
@@ -149,12 +149,12 @@ impl CountGroup {
     }
 
     /// Merges adjacent counts for which `are_one` is true.
-    fn join(&mut self, are_one: impl Fn(&HourCount, &HourCount) -> bool) {
+    fn join(&mut self, are_one: impl Fn(&CustomerDenialCount, &CustomerDenialCount) -> bool) {
         self.counts.dedup_by(|later, count| are_one(count, later).then(|| count.absorb(later)).is_some());
     }
 }
 
-impl CustomerHour {
+impl HourOfCustomerDenials {
     /// Encodes the hour, followed by the details and names. The files of 0.6.0 lack those two.
     pub fn encode(&self) -> Vec<u8> {
         let details = self.parts.iter().flat_map(|part| &part.counts).map(|count| &count.detail);
@@ -184,7 +184,7 @@ impl CustomerHour {
     }
 
     pub fn sort(&mut self) {
-        self.parts.iter_mut().for_each(CountGroup::sort);
+        self.parts.iter_mut().for_each(DenialCountGroup::sort);
         if self.names.len() > NAMES_MAX {
             self.keep_most_denied_names();
         }
@@ -192,7 +192,7 @@ impl CustomerHour {
 
     /// Drops the counts and names of the customers that `is_erased` selects. Returns whether it had any.
     pub fn erase(&mut self, is_erased: impl Fn(CustomerId) -> bool) -> bool {
-        let size = |hour: &Self| hour.names.len() + hour.parts.iter().map(CountGroup::size).sum::<usize>();
+        let size = |hour: &Self| hour.names.len() + hour.parts.iter().map(DenialCountGroup::size).sum::<usize>();
         let before = size(self);
         self.parts.iter_mut().for_each(|part| part.counts.retain(|count| !is_erased(count.customer)));
         self.names.retain(|id, _| !is_erased(*id));
@@ -204,7 +204,7 @@ impl CustomerHour {
     fn keep_most_denied_names(&mut self) {
         let [_, free_users] = &self.parts;
         let mut ids = Vec::from_iter(self.names.keys().copied());
-        ids.sort_by_cached_key(|id| Reverse(free_users.of(*id).map(HourCount::distinct).sum::<u64>()));
+        ids.sort_by_cached_key(|id| Reverse(free_users.of(*id).map(CustomerDenialCount::distinct).sum::<u64>()));
         let kept = BTreeSet::from_iter(ids.into_iter().take(NAMES_MAX / 2));
         self.names.retain(|id, _| kept.contains(id));
     }

@@ -38,12 +38,12 @@ pub struct EventLog {
     /// The digest of the redaction settings at the last observation. A different one causes a warning.
     redaction: Option<u64>,
     #[serde(skip)]
-    previous: Option<Observed>,
+    previous: Option<ClusterObservation>,
 }
 
 /// One observation of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Observed {
+pub struct ClusterObservation {
     pub leader: Option<String>,
     pub term: u64,
     /// The version of the policies.
@@ -107,7 +107,7 @@ struct DraftEvent {
 
 impl EventLog {
     /// Records and returns the events since the previous observation.
-    pub fn record(&mut self, now: Observed, at_ms: u64) -> Vec<Event> {
+    pub fn record(&mut self, now: ClusterObservation, at_ms: u64) -> Vec<Event> {
         let mut drafts = Vec::new();
         if self.previous.is_none() {
             drafts.push(draft("region", "info", None, "this daemon has started".into()));
@@ -201,7 +201,7 @@ fn draft(kind: &'static str, level: &'static str, region: Option<&str>, text: St
     DraftEvent { kind, level, region: region.map(str::to_owned), text, names: None }
 }
 
-fn differences(before: &Observed, now: &Observed) -> Vec<DraftEvent> {
+fn differences(before: &ClusterObservation, now: &ClusterObservation) -> Vec<DraftEvent> {
     let mut drafts = Vec::new();
     if before.leader != now.leader || before.term != now.term && now.leader.is_some() {
         drafts.push(match &now.leader {
@@ -295,18 +295,18 @@ mod tests {
         }
     }
 
-    fn healthy() -> Observed {
-        Observed {
+    fn healthy() -> ClusterObservation {
+        ClusterObservation {
             leader: Some("a".into()),
             term: 3,
             policies: 1,
             settled: true,
             regions: [("a".into(), region(1)), ("b".into(), region(1))].into(),
-            ..Observed::default()
+            ..ClusterObservation::default()
         }
     }
 
-    fn events_after(change: impl FnOnce(&mut Observed)) -> Vec<(String, String, String)> {
+    fn events_after(change: impl FnOnce(&mut ClusterObservation)) -> Vec<(String, String, String)> {
         let mut journal = EventLog::default();
         assert_eq!(journal.record(healthy(), 1).len(), 1);
         assert!(journal.record(healthy(), 2).is_empty(), "nothing happened");
@@ -363,7 +363,7 @@ mod tests {
     fn the_journal_is_bounded_and_ids_keep_increasing() {
         let mut journal = EventLog::default();
         for term in 0..1_000 {
-            journal.record(Observed { term, ..healthy() }, term);
+            journal.record(ClusterObservation { term, ..healthy() }, term);
         }
         assert_eq!(journal.events().count(), EVENTS_MAX);
         assert_eq!(journal.events().next_back().unwrap().id, 1_000);

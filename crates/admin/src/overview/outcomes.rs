@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// How far back denials are counted. It equals the span of the [decision counts](super::decisions), beside
 /// which the denials are shown.
-const COUNTED_FOR: Micros = Micros::seconds(60);
+const DENIALS_COUNTED_FOR: Micros = Micros::seconds(60);
 /// The share of denied requests is measured over this span, so that it soon follows the start and the end of
 /// a fault.
 const RECENT: Micros = Micros::seconds(10);
 /// The time within which a region has its leases again after a partition has healed.
-const HEALED_AFTER: Micros = Micros::seconds(5);
+const LEASES_BACK_WITHIN: Micros = Micros::seconds(5);
 
 #[derive(Debug, Default)]
 pub(super) struct RecentOutcomes {
@@ -35,7 +35,7 @@ impl RecentOutcomes {
         if self.contact_count.replace(contact_count).is_some_and(|before| before < contact_count) {
             self.healed_at = Some(self.elapsed);
         }
-        self.readings.retain(|(end, _)| *end + COUNTED_FOR > self.elapsed);
+        self.readings.retain(|(end, _)| *end + DENIALS_COUNTED_FOR > self.elapsed);
         self.readings.push_back((self.elapsed, counts));
     }
 
@@ -48,7 +48,7 @@ impl RecentOutcomes {
     ) {
         let mut sums = BTreeMap::<u32, (u64, Outcomes)>::new();
         // Denials during a partition say nothing about the leases that the region has got since it healed.
-        let healed_at = self.healed_at.map(|at| at + HEALED_AFTER);
+        let healed_at = self.healed_at.map(|at| at + LEASES_BACK_WITHIN);
         for (end, counts) in &self.readings {
             for (policy, outcomes) in counts {
                 let (denied, recent) = sums.entry(*policy).or_default();

@@ -18,7 +18,7 @@ pub const BUCKETS_MAX: usize = 32;
 const POLICIES_MAX: usize = 256;
 /// A policy stays out of [`PeerReport::complete`] for this many reports after it had traffic in a bucket that
 /// the report does not list.
-const INCOMPLETE_FOR: u32 = 60;
+const INCOMPLETE_FOR_REPORTS: u32 = 60;
 
 /// Moving averages of the traffic by policy and by bucket, in thousandths of a token per second.
 #[derive(Debug, Default)]
@@ -91,7 +91,7 @@ pub fn report(
         *left = left.saturating_sub(1);
         *left > 0
     });
-    averages.incomplete.extend(incomplete.into_iter().map(|name| (name, INCOMPLETE_FOR)));
+    averages.incomplete.extend(incomplete.into_iter().map(|name| (name, INCOMPLETE_FOR_REPORTS)));
     let complete = policies.keys().filter(|name| !averages.incomplete.contains_key(*name)).cloned().collect();
     bounded(PeerReport { region, policies, complete, buckets, requests: None })
 }
@@ -281,7 +281,7 @@ mod tests {
     fn unlisted_traffic_marks_a_policy_incomplete_for_a_minute() {
         let mut averages = SmoothedRates::default();
         assert!(report_after(&mut averages, &reading(2, 10, 21), 1_000).complete.is_empty());
-        for _ in 1..INCOMPLETE_FOR {
+        for _ in 1..INCOMPLETE_FOR_REPORTS {
             assert!(report_after(&mut averages, &reading(2, 10, 20), 1_000).complete.is_empty());
         }
         assert_eq!(report_after(&mut averages, &reading(2, 10, 20), 1_000).complete, ["p"]);

@@ -5,7 +5,7 @@ use super::cluster::present;
 use super::denials::{minute_text, policy_name};
 use crate::Admin;
 use crate::denials::buckets::{DeniedBucket, PeakSeries, RegionBucketDenials, allowance};
-use crate::denials::{self, KEPT_MINUTES, MINUTES, hour_and_minute};
+use crate::denials::{self, DENIALS_KEPT_MINUTES, MINUTES, hour_and_minute};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::bucket_denials::RedactedValues;
 use quorate_limiter::denial_log::Minute;
@@ -78,9 +78,9 @@ fn selection(admin: &Admin, query: &DenialQuery) -> Result<DenialSelection, Buck
     query.bucket.as_deref().map(checked_bucket_id).transpose()?;
     let (active, now) = (admin.core().active(), denials::minute(admin));
     let values =
-        query.tenants.iter().map(|text| stored_forms(text, &active, admin.core().redaction())).collect();
+        query.tenants.iter().map(|text| stored_value_hashes(text, &active, admin.core().redaction())).collect();
     // Another region's clock may be a little ahead.
-    let (oldest, newest) = (now.plus(-KEPT_MINUTES), now.plus(1));
+    let (oldest, newest) = (now.plus(-DENIALS_KEPT_MINUTES), now.plus(1));
     let from = query.range.from.map_or(oldest, Minute::at).max(oldest);
     let to = query.range.to.map_or(newest, |to| Minute::at(to - Micros(1))).min(newest);
     Ok(DenialSelection {
@@ -93,7 +93,7 @@ fn selection(admin: &Admin, query: &DenialQuery) -> Result<DenialSelection, Buck
 
 /// The hashes of every form in which stored denials may have an operator's search `text`. The text is a value
 /// or a `key=value`, and policies may group or redact the value.
-fn stored_forms(text: &str, active: &ActivePolicies, redaction: &Redaction) -> Vec<u64> {
+fn stored_value_hashes(text: &str, active: &ActivePolicies, redaction: &Redaction) -> Vec<u64> {
     let hash = |value: &str| CustomerId::of(Values::shortened(value)).0;
     let mut forms = BTreeSet::from([hash(text)]);
     for rule in active.policies().flat_map(|active| &active.policy.matches) {

@@ -3,7 +3,7 @@
 use super::bucket::ask_peers;
 use super::cluster::present;
 use crate::Admin;
-use crate::denials::{self, CustomerDenialTotal, DenialSpan, DenialSpans, KEPT_MINUTES, RANKED_MINUTES};
+use crate::denials::{self, CustomerDenialTotal, DenialSpan, DenialSpans, DENIALS_KEPT_MINUTES, DENIALS_RANKED_MINUTES};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::{Detail, Minute};
 use quorate_quota::amount::Micros;
@@ -58,12 +58,12 @@ pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     if range.is_open() {
         return last_minutes(60);
     }
-    let kept = last_minutes(KEPT_MINUTES);
+    let kept = last_minutes(DENIALS_KEPT_MINUTES);
     let start = range.from.map_or(kept.start, Minute::at).max(kept.start);
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_here(admin: &Admin, customer: CustomerId) -> Option<RegionDenials<MinuteCount>> {
+pub async fn last_hour_denials_here(admin: &Admin, customer: CustomerId) -> Option<RegionDenials<MinuteCount>> {
     let spans = read(admin, customer, last_minutes(60)).await?.newest(COUNTS_MAX);
     Some(RegionDenials::of(spans, |DenialSpan(minute, _, policy, reason, count, _)| {
         (minute, policy, reason, count)
@@ -105,7 +105,7 @@ pub async fn everywhere(
         let query = StatusQuery::Denials { customer: customer.0, detailed: true };
         let span =
             |(minute, policy, reason, count), detail| DenialSpan(minute, 1, policy, reason, count, detail);
-        gather(admin, last_hour_here(admin, customer), query, span).await
+        gather(admin, last_hour_denials_here(admin, customer), query, span).await
     } else {
         let within = minutes_of(range);
         let (from, to) = (within.start.0, within.end.0);
@@ -158,9 +158,9 @@ pub fn minute_text(minute: Minute) -> String {
 }
 
 /// The ids and totals of the customers with the most denied requests in this region in the last 24 hours.
-pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, CustomerDenialTotal)>> {
+pub async fn most_denied_customers_here(admin: &Admin) -> Option<Vec<(u64, CustomerDenialTotal)>> {
     let most = denials::read(admin, move |history| {
-        let mut totals = Vec::from_iter(history.totals(&last_minutes(RANKED_MINUTES)));
+        let mut totals = Vec::from_iter(history.totals(&last_minutes(DENIALS_RANKED_MINUTES)));
         totals.sort_unstable_by_key(|(_, total)| Reverse(total.requests));
         totals.truncate(COUNTS_MAX);
         totals
@@ -172,7 +172,7 @@ pub async fn most_requests_here(admin: &Admin) -> Option<Vec<(u64, CustomerDenia
 /// the other regions.
 pub async fn last_day(admin: &Admin) -> HashMap<u64, CustomerDenialTotal> {
     let (mine, others) = tokio::join!(
-        denials::read(admin, |history| history.totals(&last_minutes(RANKED_MINUTES))),
+        denials::read(admin, |history| history.totals(&last_minutes(DENIALS_RANKED_MINUTES))),
         ask_peers::<Vec<(u64, CustomerDenialTotal)>>(admin, &StatusQuery::MostDeniedRequests)
     );
     let mut totals = mine.unwrap_or_default();

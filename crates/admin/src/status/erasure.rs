@@ -12,7 +12,7 @@ use quorate_quota::bucket::BucketId;
 
 /// How long after a customer's erasure its buckets are hidden. The limiter's traffic meter forgets an idle
 /// bucket sooner than this.
-const METERED_FOR: Micros = Micros::seconds(300);
+const ERASED_BUCKETS_HIDDEN_FOR: Micros = Micros::seconds(300);
 
 /// Drops the events of customers that were erased since the last call, or while this member was down.
 pub fn erase_events(admin: &Admin) {
@@ -23,7 +23,7 @@ pub fn erase_events(admin: &Admin) {
         (pool.erasures().last(), pool.erasures().after(seen).collect::<ErasedNames>())
     };
     if last > seen {
-        admin.overview.data().journal.erase(last, |id| names.contains(id), |text| is_about(text, &names));
+        admin.overview.data().journal.erase(last, |id| names.contains(id), |text| is_reset_event_of(text, &names));
         let feed = &admin.overview.feed;
         feed.publish(quorate_server::admin::document(&describe(admin)));
         feed.drop_messages();
@@ -32,7 +32,7 @@ pub fn erase_events(admin: &Admin) {
 
 /// Whether the `event` text [describes the reset](super::audit_events::resets_after) of a bucket that has one
 /// of the erased `names`.
-fn is_about(event: &str, names: &ErasedNames) -> bool {
+fn is_reset_event_of(event: &str, names: &ErasedNames) -> bool {
     let Some((_, rest)) = event.split_once(": the bucket ") else { return false };
     rest.match_indices(" was ").any(|(end, _)| names.matches_values_text(BucketId::default(), &rest[..end]))
 }
@@ -40,7 +40,7 @@ fn is_about(event: &str, names: &ErasedNames) -> bool {
 /// Hides the buckets of erased customers that have not called again: in this region's `reading`, and in the
 /// last reports of regions that are unreachable.
 pub fn hide_erased(admin: &Admin, reading: &mut MeterReading) {
-    let since = admin.core().time().now().unwrap_or_default() - METERED_FOR;
+    let since = admin.core().time().now().unwrap_or_default() - ERASED_BUCKETS_HIDDEN_FOR;
     let names: ErasedNames = admin.raft().pool().read().erasures().since(since).collect();
     reading.buckets.retain(|of| of.idle == 0 || !names.matches_values_text(of.bucket, &of.label));
     let mut overview = admin.overview.data();

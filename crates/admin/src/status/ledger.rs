@@ -28,7 +28,7 @@ impl PoolAtTime<'_> {
     }
 
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
-        let Some(record) = self.record(bucket, region) else { return self.kept_part(bucket, region) };
+        let Some(record) = self.record(bucket, region) else { return self.lease_kept_in_partition(bucket, region) };
         let mut left = self.pool.cluster().lease_end(record) - self.raft_time;
         let (rate, mut burst) = record.offer();
         if record.is_allotment() {
@@ -45,7 +45,7 @@ impl PoolAtTime<'_> {
     }
 
     /// The part of an ended lease that a cut-off region keeps under `on_partition: keep`.
-    fn kept_part(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
+    fn lease_kept_in_partition(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
         let record = self.pool.record(bucket, region)?;
         let left_ms =
             u64::try_from((self.pool.cluster().kept_end(record)? - self.raft_time).ceil_millis()).ok()?;

@@ -6,12 +6,12 @@ use super::region::report_region;
 use super::text::{on_store_failure, standing};
 use crate::Admin;
 use crate::overview::STALE_AFTER;
-use crate::overview::journal::{Observed, ObservedRegion};
+use crate::overview::journal::{ClusterObservation, ObservedRegion};
 use quorate_pool::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes the observation that the journal compares with the previous one.
-pub fn observe(admin: &Admin) -> Observed {
+pub fn observe(admin: &Admin) -> ClusterObservation {
     let status = admin.raft().status();
     let (seen_version, seen_reset, seen_customers, seen_booking) = {
         let journal = &admin.overview.data().journal;
@@ -70,7 +70,7 @@ pub fn observe(admin: &Admin) -> Observed {
             pool.last_estimate_booking(),
         )
     };
-    Observed {
+    ClusterObservation {
         lapsed_estimates,
         last_booking,
         leader: status.leader.as_deref().map(str::to_owned),

@@ -114,14 +114,14 @@ async fn answer_query(admin: &Admin, query: &[u8]) -> Option<Vec<u8>> {
             serde_json::to_vec(&super::sharing::tenants_here(admin, policy, parse_bucket_id(&bucket)?)?).ok()
         }
         StatusQuery::Denials { customer, .. } => {
-            serde_json::to_vec(&denials::last_hour_here(admin, CustomerId(customer)).await?).ok()
+            serde_json::to_vec(&denials::last_hour_denials_here(admin, CustomerId(customer)).await?).ok()
         }
         StatusQuery::DenialsWithin { customer, from, to, .. } => {
             let found = denials::here(admin, CustomerId(customer), Minute(from)..Minute(to)).await?;
             serde_json::to_vec(&found).ok()
         }
         StatusQuery::MostDeniedRequests => {
-            serde_json::to_vec(&denials::most_requests_here(admin).await?).ok()
+            serde_json::to_vec(&denials::most_denied_customers_here(admin).await?).ok()
         }
         StatusQuery::BucketDenials(selection) => {
             serde_json::to_vec(&bucket_denials::here(admin, selection).await?).ok()

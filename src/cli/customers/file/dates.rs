@@ -33,7 +33,7 @@ pub(super) fn read(cell: &str) -> Result<String, String> {
     let (day, time) = time_at.map_or((text, None), |at| (&text[..at], Some(text[at..].trim())));
     let invalid =
         |problem| format!("`anchor` {problem}: {}; format the column as 2026-03-17 21:00", excerpt(cell));
-    let Some(day) = with_named_month(day).or_else(|| in_numbers(day.trim_end_matches([',', ' ']))) else {
+    let Some(day) = with_named_month(day).or_else(|| parse_numeric_date(day.trim_end_matches([',', ' ']))) else {
         return Ok(cell.to_owned());
     };
     let (year, month, day) = day.ok_or_else(|| invalid("could be more than one day"))?;
@@ -50,7 +50,7 @@ pub(super) fn read(cell: &str) -> Result<String, String> {
 /// A year, month and day, or `None` if their order in the text is ambiguous.
 type Day = Option<(u32, u32, u32)>;
 
-fn in_numbers(text: &str) -> Option<Day> {
+fn parse_numeric_date(text: &str) -> Option<Day> {
     let parts: Vec<u32> = text.split(['.', '/', '-']).map(|part| part.parse().ok()).collect::<Option<_>>()?;
     Some(match parts[..] {
         [year @ 1_000..=9_999, month, day] => Some((year, month, day)),

@@ -133,7 +133,7 @@ fn split_by_statement(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>,
         if pool.statement(id, row.bucket).is_some() {
             asked.push((id, Arc::clone(policy), row.bucket));
         } else if now < Some(row.period.window.end) {
-            let omissions = vec![(Omitted::Policy(Arc::clone(&policy.name)), why_no_books(policy))];
+            let omissions = vec![(Omitted::Policy(Arc::clone(&policy.name)), why_no_statement(policy))];
             without.push(BucketCheck {
                 policy: Arc::clone(&policy.name),
                 bucket: row.bucket,
@@ -146,7 +146,7 @@ fn split_by_statement(pool: &Pool, buckets: &[BucketId]) -> (Vec<AuditedBucket>,
 }
 
 /// Why the pool has no statement for this policy's buckets, in words.
-fn why_no_books(policy: &Policy) -> &'static str {
+fn why_no_statement(policy: &Policy) -> &'static str {
     match policy.mode {
         _ if policy.shadow => "a shadow policy keeps no books",
         Mode::Split => "a `split` policy keeps no books",

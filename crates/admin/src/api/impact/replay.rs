@@ -9,9 +9,9 @@ use quorate_quota::calendar::Window;
 use quorate_quota::limit::{Algorithm, Limit, TokenBucket};
 
 /// The fewest samples from which a tenant's request rate is inferred. They must also span at least
-/// `PACE_TIME_MIN`.
-const PACE_SAMPLES_MIN: usize = 3;
-const PACE_TIME_MIN: Micros = Micros::seconds(2);
+/// `RATE_SPAN_MIN`.
+const RATE_SAMPLES_MIN: usize = 3;
+const RATE_SPAN_MIN: Micros = Micros::seconds(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplayOutcome {
@@ -43,7 +43,7 @@ pub fn outcome(
     };
     match () {
         () if is_denied => ReplayOutcome::Denied,
-        () if outpaces(samples, amount, seconds) => ReplayOutcome::DeniedLater,
+        () if exceeds_average_rate(samples, amount, seconds) => ReplayOutcome::DeniedLater,
         () => ReplayOutcome::Fits,
     }
 }
@@ -84,12 +84,12 @@ fn most_within(samples: &[DemandSample], length: Micros) -> Tokens {
 }
 
 /// Whether the average demand since the first sample exceeds `amount` per this many `seconds`.
-fn outpaces(samples: &[DemandSample], amount: u64, seconds: i64) -> bool {
+fn exceeds_average_rate(samples: &[DemandSample], amount: u64, seconds: i64) -> bool {
     let Some((first, later)) = samples.split_first() else { return false };
     let tokens: Tokens = later.iter().map(|sample| sample.tokens).sum();
     // Tokens and times are both in millionths.
     let is_faster = i128::from(tokens.0) * i128::from(seconds) > i128::from(amount) * i128::from(first.age.0);
-    is_faster && samples.len() >= PACE_SAMPLES_MIN && first.age >= PACE_TIME_MIN
+    is_faster && samples.len() >= RATE_SAMPLES_MIN && first.age >= RATE_SPAN_MIN
 }
 
 #[cfg(test)]

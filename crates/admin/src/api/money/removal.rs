@@ -2,7 +2,7 @@
 //! usage that may go unbilled, and the suspensions that end.
 
 use super::cohorts::{Cohorts, TopUps};
-use super::{Balances, CustomerSnapshot, customers_text, is_sold, without_amount};
+use super::{Balances, CustomerSnapshot, customers_text, is_paid_limit, money_item_without_amount};
 use quorate_pool::UsageRow;
 use quorate_quota::customers::{CustomerId, limit_of};
 use quorate_quota::policy::Policy;
@@ -48,11 +48,11 @@ impl Removal<'_> {
     /// running windows.
     fn voided(&self, policy: &Policy) -> Option<MoneyState> {
         let Self { snapshot, after, cohorts, .. } = self;
-        let sample = is_sold(policy).then(|| cohorts.sample(&[policy], TopUps::CancelOut))?;
+        let sample = is_paid_limit(policy).then(|| cohorts.sample(&[policy], TopUps::CancelOut))?;
         let buckets = cohorts.buckets(&sample, policy);
         let [before, after] = [*snapshot, after].map(|snapshot| snapshot.balances_in(&buckets, policy));
         let voided = sample.amounts(|id| before.left(id).saturating_sub(after.left(id)));
-        before.sum_if_any(policy, MoneyState::VOIDED, voided, |sum, customers| match policy.is_prepaid() {
+        before.money_item_if_nonzero(policy, MoneyState::VOIDED, voided, |sum, customers| match policy.is_prepaid() {
             true => format!("sets aside {sum} of credit of {customers}, until they are registered again"),
             false => format!("voids {sum} in the running windows of {customers}"),
         })
@@ -66,7 +66,7 @@ impl Removal<'_> {
         };
         let count = self.cohorts.sample(&[policy], TopUps::CancelOut).filter(has_more).total();
         let text = format!("`{}` lowers the limit of {}", policy.name, customers_text(count));
-        (count > 0).then(|| without_amount(policy, MoneyState::LOWERED, count, text))
+        (count > 0).then(|| money_item_without_amount(policy, MoneyState::LOWERED, count, text))
     }
 
     /// The removed customers' usage that may go unbilled. The usage rows stay, but an export of registered
@@ -82,7 +82,7 @@ impl Removal<'_> {
         }
         let (counted, amounts) =
             (Balances { of: BTreeMap::new(), are_exact: true }, sums.into_values().map(|sum| (sum, 1)));
-        counted.sum_if_any(policy, MoneyState::GIVEN_AWAY, amounts, |sum, customers| {
+        counted.money_item_if_nonzero(policy, MoneyState::GIVEN_AWAY, amounts, |sum, customers| {
             let what = if policy.is_prepaid() { "debt" } else { "usage" };
             format!("has {sum} of {what} of {customers}, who would be free users")
         })
@@ -95,6 +95,6 @@ impl Removal<'_> {
             self.customers.iter().filter_map(|id| self.snapshot.customer_map.get(*id)?.terms.as_ref());
         let count = terms.filter(|terms| terms.is_suspended).count() as u64;
         let text = format!("this ends the suspension of {}", customers_text(count));
-        (count > 0).then(|| without_amount(policy, MoneyState::GIVEN_AWAY, count, text))
+        (count > 0).then(|| money_item_without_amount(policy, MoneyState::GIVEN_AWAY, count, text))
     }
 }

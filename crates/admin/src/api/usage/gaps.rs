@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 /// How far back gaps in usage are listed if the query has no `from`.
-const GAPS_WITHIN: Micros = Micros::seconds(90 * 86_400);
+const GAPS_LISTED_FOR: Micros = Micros::seconds(90 * 86_400);
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ListedGap {
@@ -58,7 +58,7 @@ pub(super) fn list(
         gap.end = if overlaps { gap.end.max(later.end) } else { gap.end };
         overlaps
     });
-    let from = span.from.unwrap_or(now - GAPS_WITHIN);
+    let from = span.from.unwrap_or(now - GAPS_LISTED_FOR);
     all.retain(|gap| (gap.is_open || from <= gap.end) && span.to.is_none_or(|to| gap.start < to));
     all.sort_by_key(|gap| gap.start);
     let state = |ListedGap { region, policies, is_open, start, end }| UsageGap {

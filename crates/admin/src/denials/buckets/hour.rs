@@ -23,7 +23,7 @@ struct HourCapacity {
 
 /// One hour's denials by bucket, and its peaks. This is a stored format, so it must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketHour {
+pub struct HourOfBucketDenials {
     /// Each count of denied requests, with the first and the last minute of the hour that added to it.
     pub denials: BTreeMap<BucketDenialCause, (CauseCount, [u8; 2])>,
     pub peaks: BTreeMap<PeakKey, Peak>,
@@ -31,7 +31,7 @@ pub struct BucketHour {
     pub is_damaged: bool,
 }
 
-impl BucketHour {
+impl HourOfBucketDenials {
     pub fn damaged() -> Self {
         Self { is_damaged: true, ..Self::default() }
     }
@@ -57,7 +57,7 @@ impl BucketHour {
     }
 
     /// Shrinks the hour to the capacity of its file.
-    pub fn fit_file(&mut self) {
+    pub fn shrink_to_file_capacity(&mut self) {
         self.fit(FILE_CAPACITY);
     }
 
@@ -75,7 +75,7 @@ impl BucketHour {
         self.peaks.retain(|_, peak| !names.matches_hashed_values(peak.bucket, peak.label.hashes()));
         let erased = self.named().filter(|(_, count)| names.matches_hashed_values(count.bucket, count.label.hashes()));
         let erased = Vec::from_iter(erased.map(|(cause, _)| cause));
-        erased.iter().for_each(|cause| self.drop_name(*cause));
+        erased.iter().for_each(|cause| self.anonymize_count(*cause));
     }
 
     pub fn encode(&self) -> Vec<u8> {
@@ -102,7 +102,7 @@ impl BucketHour {
     }
 
     /// Moves a bucket's count into the anonymous count of the same policy and reason.
-    fn drop_name(&mut self, cause: BucketDenialCause) {
+    fn anonymize_count(&mut self, cause: BucketDenialCause) {
         if let Some((CauseCount { requests, .. }, minutes)) = self.denials.remove(&cause) {
             self.count(cause.unnamed(), CauseCount { requests, ..CauseCount::default() }, minutes);
         }
@@ -118,7 +118,7 @@ impl BucketHour {
         for (cause, _, size) in counts {
             bytes += size;
             if bytes > room.denial_bytes {
-                self.drop_name(cause);
+                self.anonymize_count(cause);
             }
         }
         let mut peaks = Vec::from_iter(self.peaks.iter().map(|(key, peak)| (*key, peak.share())));

@@ -104,7 +104,7 @@ impl Peaks {
             let Some(policy) = active.policy(read.policy).map(|active| &*active.policy) else { continue };
             let Some((per, limit)) = allowance(policy, customer_map, read.bucket) else { continue };
             let (asked, window) = match is_short(per) {
-                true => (self.in_short_period(read, (policy, per), span, now), HOUR.window_at(now)),
+                true => (self.demand_in_short_period(read, (policy, per), span, now), HOUR.window_at(now)),
                 false => {
                     let window = customer_map.window_at(policy, read.bucket, now);
                     (read.admitted + read.denied, window.unwrap_or_else(|| per.window_at(now)))
@@ -123,7 +123,7 @@ impl Peaks {
     }
 
     /// The tokens requested from the bucket in its running period, including this reading.
-    fn in_short_period(
+    fn demand_in_short_period(
         &mut self,
         read: &BucketReading,
         (policy, per): (&Policy, Period),

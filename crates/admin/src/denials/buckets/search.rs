@@ -1,7 +1,7 @@
 //! Searches the archive of denials by bucket: adds up the hours of one region, and then the answers of all
 //! regions. A *peak* is the most tokens that a tenant requested in one period of its limit.
 
-use super::hour::BucketHour;
+use super::hour::HourOfBucketDenials;
 use super::peaks::{Peak, PeakKey};
 use crate::denials::history::HourNumber;
 use crate::denials::hour::MINUTES;
@@ -90,7 +90,7 @@ impl PeakSeries {
 
 /// Adds up the denials and peaks that the selection matches. The `hours` must come oldest first.
 pub(super) fn search<'a>(
-    hours: impl Iterator<Item = (HourNumber, Cow<'a, BucketHour>)>,
+    hours: impl Iterator<Item = (HourNumber, Cow<'a, HourOfBucketDenials>)>,
     DenialSelection { policy, bucket, values, .. }: &DenialSelection,
 ) -> RegionBucketDenials {
     let bucket = bucket.as_deref().and_then(parse_bucket_id);

@@ -41,7 +41,7 @@ fn deny(
 }
 
 fn search(archive: &BucketArchive, policy: u32, now: Minute) -> RegionBucketDenials {
-    let hours = (hour_and_minute(now.plus(-KEPT_MINUTES)).0, hour_and_minute(now).0);
+    let hours = (hour_and_minute(now.plus(-DENIALS_KEPT_MINUTES)).0, hour_and_minute(now).0);
     archive.search(&DenialSelection { policy: Some(policy), hours, ..DenialSelection::default() })
 }
 
@@ -59,7 +59,7 @@ fn names_and_counts_outlast_restarts_for_14_days() {
     for (minutes, requests) in [(5, 40), (7, 2), (13 * 24 * 60, 1)] {
         deny(&mut open(&folder), [denial(1, "Acme, Inc.", requests)], START.plus(minutes));
     }
-    let (mut archive, now) = (open(&folder), START.plus(KEPT_MINUTES));
+    let (mut archive, now) = (open(&folder), START.plus(DENIALS_KEPT_MINUTES));
     let found = search(&archive, 1, now);
     assert_eq!(names(&found), [("user=Acm…".into(), 43)]);
     assert_eq!((found.denials[0].first, found.denials[0].last), (START.plus(5), START.plus(13 * 24 * 60)));

@@ -60,11 +60,11 @@ fn a_denial_keeps_its_minute_for_14_days_and_then_its_file_goes() {
         member.save(folder.path());
     }
     member.history = files::load(folder.path());
-    member.deny([], 0, 59 + KEPT_MINUTES);
+    member.deny([], 0, 59 + DENIALS_KEPT_MINUTES);
     assert_eq!(member.of(acme, ALWAYS), (vec![(61, 1, 2), (59, 1, 4)], false));
     assert_eq!(member.of(acme, Minute(59)..Minute(61)).0, [(59, 1, 4)]);
     assert_eq!(member.of(acme, Minute(60)..Minute(62)).0, [(61, 1, 2)]);
-    member.deny([], 0, 60 + KEPT_MINUTES);
+    member.deny([], 0, 60 + DENIALS_KEPT_MINUTES);
     member.save(folder.path());
     assert_eq!(member.of(acme, ALWAYS).0, [(61, 1, 2)]);
     assert!(!folder.path().join("0.v1").exists() && folder.path().join("1.v1").exists());
@@ -157,7 +157,7 @@ fn a_write_that_failed_is_made_up_for_and_counts_once() {
     member.deny([acme], 1, 0);
     let failures = files::save(&folder, member.history.take_changes());
     assert!(matches!(failures[..], [(0, _)]));
-    member.history.save_again(0);
+    member.history.mark_for_rewrite(0);
     member.save(&folder);
     member.history = files::load(&folder);
     assert_eq!(member.of(acme, ALWAYS), (vec![(0, 1, 2)], false));
@@ -209,7 +209,7 @@ fn a_flood_of_names_is_bounded_and_spares_the_most_denied_for_a_day() {
         member.save(folder.path());
         assert!(member.history.hours[&0].hour.names.len() <= NAMES_MAX);
     }
-    for (minute, name) in [(6, Some("zoe")), (RANKED_MINUTES + 59, Some("zoe")), (RANKED_MINUTES + 60, None)]
+    for (minute, name) in [(6, Some("zoe")), (DENIALS_RANKED_MINUTES + 59, Some("zoe")), (DENIALS_RANKED_MINUTES + 60, None)]
     {
         member.deny([], 0, minute);
         member.save(folder.path());
