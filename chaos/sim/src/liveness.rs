@@ -287,7 +287,7 @@ fn expected_rate(world: &World, target: &Target) -> Option<(Rate, Rate)> {
         // Other reserves may hold more than their regions can use.
         && reserve == Reserve { rate: RESERVE_RATE_DEFAULT, burst: RESERVE_BURST_DEFAULT };
     let carried = match &guarantee.pool {
-        Some(reach) => reach.moving_max,
+        Some(reach) => reach.moving_demand_rate_max,
         None => {
             // Count only shares that hold two requests.
             let unit = request_cost(guarantee.rate);

@@ -75,7 +75,7 @@ pub fn version(
         credit: credit_behind(policy, load, config).unwrap_or_default(),
         plan_left: plan_left(policy, load, config),
         spent: spent(policy, load),
-        on_partition: division.pooled.then(|| policy.in_partition()),
+        on_partition: division.pooled.then(|| policy.effective_on_partition()),
         on_store_failure: policy.on_store_failure,
         ..LimitVersion::of(from, policy.mode, &division)
     };

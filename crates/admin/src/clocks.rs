@@ -10,7 +10,7 @@ use quorate_limiter::Core;
 use quorate_logging::text::short_list;
 use quorate_pool::MemberPhase;
 use quorate_quota::amount::Micros;
-use quorate_quota::calendar::FAR_OFF;
+use quorate_quota::calendar::CLOCK_MISMATCH_MIN;
 use quorate_server::state::{ClockState, offset_text, span_text};
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub fn own_clock(core: &Core) -> Option<ClockState> {
 
 /// A warning if this region's wall clock is far from cluster time.
 pub fn warning(own: Option<ClockState>) -> Option<String> {
-    let offset = own.map(|own| own.offset_ms).filter(|ms| ms.saturating_abs() > FAR_OFF.ceil_millis())?;
+    let offset = own.map(|own| own.offset_ms).filter(|ms| ms.saturating_abs() > CLOCK_MISMATCH_MIN.ceil_millis())?;
     Some(format!(
         "this region's wall clock differs from cluster time ({}); see docs/runbooks.md#quorateclockoff",
         offset_text(offset)
@@ -62,16 +62,16 @@ impl WallClocks {
     }
 
     /// How far cluster time is ahead of the latest time that a majority of the wall clocks has reached.
-    /// `None` if that is at most `FAR_OFF`. A clock that is unknown counts as correct.
+    /// `None` if that is at most `CLOCK_MISMATCH_MIN`. A clock that is unknown counts as correct.
     pub fn time_ahead(&self) -> Option<Micros> {
         let mut leads: Vec<Micros> =
             self.offsets_ms.values().map(|ms| Micros::ZERO - Micros::millis(ms.unwrap_or(0))).collect();
         leads.sort_unstable();
-        leads.get(leads.len() / 2).copied().filter(|lead| *lead > FAR_OFF)
+        leads.get(leads.len() / 2).copied().filter(|lead| *lead > CLOCK_MISMATCH_MIN)
     }
 
     fn behind(&self) -> impl Iterator<Item = &String> {
-        let is_behind = |ms: i64| ms < -FAR_OFF.ceil_millis();
+        let is_behind = |ms: i64| ms < -CLOCK_MISMATCH_MIN.ceil_millis();
         self.offsets_ms.iter().filter(move |(_, ms)| ms.is_some_and(is_behind)).map(|(name, _)| name)
     }
 

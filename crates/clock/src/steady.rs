@@ -10,10 +10,10 @@
 //! | steps to cluster time, or ahead just after the boot | follows at once |
 //! | steps otherwise | follows once the step has lasted for the *hold* |
 //! | is then behind cluster time | runs 1% slow until they meet, since a pause would stop windows |
-//! | is [far](FAR_OFF) behind cluster time | stays with cluster time, until an operator sets that back |
+//! | is [far](CLOCK_MISMATCH_MIN) behind cluster time | stays with cluster time, until an operator sets that back |
 
 use quorate_quota::amount::{DRIFT_PPM, MICROS_PER_SECOND, Micros};
-use quorate_quota::calendar::FAR_OFF;
+use quorate_quota::calendar::CLOCK_MISMATCH_MIN;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -91,7 +91,7 @@ impl SteadyState {
         let next = match cluster.filter(|cluster| shown < *cluster && !step.is_positive()) {
             _ if is_sure => shown,
             _ if now < since + hold => self.offset,
-            Some(cluster) if shown + FAR_OFF < cluster => self.offset,
+            Some(cluster) if shown + CLOCK_MISMATCH_MIN < cluster => self.offset,
             Some(cluster) => (self.offset.min(cluster) - slowed_by).max(shown),
             None => shown,
         };
@@ -107,7 +107,7 @@ impl SteadyState {
         }
         self.is_borrowed &= next != shown;
         (self.offset, self.at) = (next, now);
-        let lag_max = if self.is_borrowed { STEP_MIN } else { FAR_OFF };
+        let lag_max = if self.is_borrowed { STEP_MIN } else { CLOCK_MISMATCH_MIN };
         if let Some(cluster) = cluster.filter(|cluster| self.offset + lag_max < *cluster) {
             (self.offset, self.is_borrowed) = (cluster, true);
         }

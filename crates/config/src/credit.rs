@@ -4,7 +4,7 @@
 use super::error::{Diagnostics, did_you_mean, excerpt};
 use super::yaml::YamlNode;
 use quorate_quota::policy::{Mode, Policy, Scope};
-use quorate_quota::usage::PLAN_QUOTAS_MAX;
+use quorate_quota::usage::QUOTAS_PER_CREDIT_MAX;
 use std::collections::HashMap;
 
 /// A problem, and its fix.
@@ -23,16 +23,16 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
             continue;
         };
         let fault = of_quota(quota).or_else(|| match by_name.get(name) {
-            Some(credit) => of_pair(quota, credit).or_else(|| {
+            Some(credit) => check_credit_fits_quota(quota, credit).or_else(|| {
                 let (quotas, first) = named_by.entry(name).or_insert((0, quota));
                 if !quota.scope().charges_like(first.scope()) {
                     let problem = format!("`then` names `{name}`, which also pays for `{}`", first.name);
                     return Some((problem, "give both quotas the same `only`, `except` and `prices`".into()));
                 }
                 *quotas += 1;
-                (*quotas > PLAN_QUOTAS_MAX).then(|| {
+                (*quotas > QUOTAS_PER_CREDIT_MAX).then(|| {
                     let problem =
-                        format!("`then` names `{name}`, which pays for {PLAN_QUOTAS_MAX} quotas already");
+                        format!("`then` names `{name}`, which pays for {QUOTAS_PER_CREDIT_MAX} quotas already");
                     (problem, "remove it; this quota then limits what credit pays for too".into())
                 })
             }),
@@ -81,7 +81,7 @@ fn of_quota(quota: &Policy) -> Option<Fault> {
 }
 
 /// Why `credit` cannot pay for the requests of `quota`, or `None` if it can.
-fn of_pair(quota: &Policy, credit: &Policy) -> Option<Fault> {
+fn check_credit_fits_quota(quota: &Policy, credit: &Policy) -> Option<Fault> {
     let name = &credit.name;
     if !credit.is_prepaid() {
         let problem = format!("`then` names `{name}`, which is not prepaid credit");

@@ -25,7 +25,7 @@ pub fn of_file(path: &Path, config: &Config, is_upgrading: bool) -> Diagnostics 
 /// `is_upgrading` if its `data_dir` was written by an earlier release.
 pub fn warn(root: &YamlNode, config: &Config, is_upgrading: bool, warnings: &mut Diagnostics) {
     let place = |key| root.get(key).map_or(&Position::START, |node| &node.position);
-    if let Some(keys) = closed_listeners(root, config, is_upgrading) {
+    if let Some(keys) = listen_settings_to_suggest(root, config, is_upgrading) {
         let problem = "warning: callers on other hosts cannot connect, since a listener without an address is on \
                        loopback";
         let hint =
@@ -53,7 +53,7 @@ pub fn warn(root: &YamlNode, config: &Config, is_upgrading: bool, warnings: &mut
 
 /// The settings for `listen` that would let other hosts in. `None` unless they are unset and callers on other
 /// hosts are likely.
-fn closed_listeners(root: &YamlNode, config: &Config, is_upgrading: bool) -> Option<String> {
+fn listen_settings_to_suggest(root: &YamlNode, config: &Config, is_upgrading: bool) -> Option<String> {
     let mut root = root.clone();
     env::apply(&mut root, &env::of_process(), &mut Diagnostics::new(Path::new("")));
     let is_unnamed = |(key, _): &(&str, u16)| root.get("listen").and_then(|listen| listen.get(key)).is_none();

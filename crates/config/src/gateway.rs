@@ -88,7 +88,7 @@ pub struct RatelimitOptions {
     /// The names of the header fields for the limit, the remainder and the reset time.
     pub headers: Option<[String; 3]>,
     /// True if the region file's `limit_headers` are sent in place of [`Self::headers`].
-    pub own_headers: bool,
+    pub uses_region_file_headers: bool,
     /// Answers repeat the request in their dynamic metadata.
     pub dynamic_metadata: bool,
     /// The daemon is ready before the first configuration arrives.

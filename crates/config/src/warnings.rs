@@ -30,7 +30,7 @@ pub fn of_text(file: &Path, text: &str) -> Diagnostics {
 #[must_use]
 pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
     let mut warnings = Diagnostics::new(file);
-    let mut check = |node: Option<&YamlNode>, find: fn(&str) -> Option<Suspicion>| {
+    let mut check = |node: Option<&YamlNode>, find: fn(&str) -> Option<ValueWarning>| {
         let Some((node, text)) = node.and_then(|node| Some((node, node.text()?))) else { return };
         if let Some((what, hint)) = find(text) {
             warnings.push(&node.position, format!("warning: {} {what}", excerpt(text)), hint);
@@ -56,7 +56,7 @@ pub fn of_tree(file: &Path, root: &YamlNode) -> Diagnostics {
         for condition in conditions.flat_map(YamlNode::one_or_more) {
             let Value::Map(clauses) = &condition.value else { continue };
             for value in clauses.iter().flat_map(|(_, values)| values.one_or_more()) {
-                check(Some(value), |text| pasted(text).or_else(|| in_condition(text)));
+                check(Some(value), |text| pasted(text).or_else(|| warn_of_condition_value(text)));
             }
         }
     }
@@ -203,7 +203,7 @@ fn items<'n>(node: &'n YamlNode, key: &str) -> &'n [YamlNode] {
 }
 
 /// Warns of a condition's value that is probably meant as a route, a list or a network.
-fn in_condition(text: &str) -> Option<Suspicion> {
+fn warn_of_condition_value(text: &str) -> Option<ValueWarning> {
     let as_pattern = |(what, _)| (what, "write a list of values, or a `{ route: \"/users/{id}\" }`");
     let as_network = |(what, _)| (what, "write `{ network: … }`");
     let is_list = text.contains(',') && text.chars().all(|c| c.is_ascii_uppercase() || ", ".contains(c));
@@ -213,10 +213,10 @@ fn in_condition(text: &str) -> Option<Suspicion> {
 }
 
 /// What is odd about a value, and a hint.
-type Suspicion = (&'static str, &'static str);
+type ValueWarning = (&'static str, &'static str);
 
 /// Warns of characters that chat programs and word processors insert.
-fn pasted(text: &str) -> Option<Suspicion> {
+fn pasted(text: &str) -> Option<ValueWarning> {
     let is_invisible = |c: char| {
         c.is_whitespace() && c != ' ' || "\u{ad}\u{200b}\u{200e}\u{200f}\u{2060}\u{feff}".contains(c)
     };
@@ -235,7 +235,7 @@ fn pasted(text: &str) -> Option<Suspicion> {
 }
 
 /// Warns of other tools' pattern syntax, which is literal text here.
-fn pattern(text: &str) -> Option<Suspicion> {
+fn pattern(text: &str) -> Option<ValueWarning> {
     let hint = "only a `*` at the end is a wildcard: match a prefix, or send the route's name as the value";
     if text.strip_suffix('*').unwrap_or(text).contains('*') {
         Some(("has a `*` before its end, which matches only a literal star", hint))
@@ -255,7 +255,7 @@ fn pattern(text: &str) -> Option<Suspicion> {
 }
 
 /// Warns of an address that is written in another form than requests carry.
-fn address(text: &str) -> Option<Suspicion> {
+fn address(text: &str) -> Option<ValueWarning> {
     let hint = "write `network` in place of `value`";
     match text.split_once('/') {
         // `client-ip` sends an IPv6 address as its network.

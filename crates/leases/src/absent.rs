@@ -107,7 +107,7 @@ impl AbsentLevels {
                 dataset_origin,
                 now,
                 delay: IN_FLIGHT_MAX,
-                is_part_held: pool.cluster().has_liveness_leases(),
+                pool_holds_rate_share: pool.cluster().has_liveness_leases(),
             };
             let absent = known.unwrap_or_else(presumed).changed(shape, part, change);
             if let (Some(key), [level, if_part_falls]) = (key, absent.levels()) {

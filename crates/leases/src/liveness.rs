@@ -9,7 +9,7 @@ use quorate_bugs::{Bug, planted};
 use quorate_pool::{Op, RenewLiveness};
 use quorate_quota::amount::{DRIFT_PPM, Micros};
 use quorate_quota::bucket::Liveness;
-use quorate_quota::lease_times::RENEWALS;
+use quorate_quota::lease_times::RENEWALS_PER_LIVENESS;
 use quorate_raft::Log;
 use quorate_region::Region;
 use quorate_region::pace::RETRY_INTERVAL;
@@ -77,7 +77,7 @@ impl LivenessRenewals {
         let gap = if self.unanswered.is_some() || self.stored.is_none() {
             RETRY_INTERVAL
         } else {
-            self.length.mul_div(1, RENEWALS)
+            self.length.mul_div(1, RENEWALS_PER_LIVENESS)
         };
         if self.proposed_at.is_some_and(|at| now < at + gap) {
             return None;

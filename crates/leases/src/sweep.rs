@@ -103,14 +103,14 @@ impl Sweep {
         }
         let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
         let returns = pool.cluster().returns();
-        if returns != self.region_returns && !pool.policies().any(|view| view.policy.spares_away_regions()) {
+        if returns != self.region_returns && !pool.policies().any(|view| view.policy.reuses_away_regions_parts()) {
             self.region_returns = returns;
         }
         let is_back = self.region_returns != returns;
         if (is_lowered || is_back) && !self.seeks_overdrawn && self.fitting.is_none() {
             (self.reductions, self.region_returns, self.seeks_overdrawn) =
                 (pool.customer_reductions(), returns, true);
-            let may_exceed = |policy: &Policy| policy.is_sized() || policy.spares_away_regions();
+            let may_exceed = |policy: &Policy| policy.is_sized() || policy.reuses_away_regions_parts();
             let leased =
                 pool.policies().filter(|view| may_exceed(view.policy) && view.policy.has_liveness_leases());
             let mut policies: Vec<u32> = leased.map(|view| view.id).collect();

@@ -17,7 +17,7 @@ use quorate_quota::counted::{CountAction, CountKind};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge, Request, bucket_of};
 use quorate_quota::policy::{GatewayRule, OnStoreFailure, Share};
 use quorate_quota::redaction::Redaction;
-use quorate_quota::usage::PaidFor;
+use quorate_quota::usage::PaidQuotaWindow;
 use quorate_quota::verdict::ReportedLimit;
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub struct Portion {
     /// the quotas are charged unconditionally and the credit has a balance.
     pub covers_quota_debt: bool,
     /// For a quota in a settlement: the original request's window and quota, if that window has ended.
-    pub ended: Option<Box<PaidFor>>,
+    pub ended: Option<Box<PaidQuotaWindow>>,
     /// For credit: the id and lifetime of the store's counter of what the credit has paid in its quotas'
     /// current windows.
     pub paid_in_window: Option<(BucketId, Micros)>,

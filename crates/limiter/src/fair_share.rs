@@ -7,7 +7,7 @@
 use super::state::shares::SharedBucket;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Overdraw;
-use quorate_quota::policy::{Floor, Sharer, Sharing};
+use quorate_quota::policy::{Floor, TenantInClass, Sharing};
 use std::sync::Arc;
 
 /// Whether a request's bucket is paused, or is shared by `yield` or `fair_by`.
@@ -34,7 +34,7 @@ pub struct Paused {
 pub struct FairShare {
     pub bucket: Arc<SharedBucket>,
     /// The request's priority class and tenant.
-    pub sharer: Sharer,
+    pub sharer: TenantInClass,
     /// The tenant's name for operators, after redaction.
     pub name: Arc<str>,
     /// The floor that the last attempt had to leave. `None` for reports and refunds, which are never held
@@ -63,7 +63,7 @@ pub struct RequestFloor {
 }
 
 impl FairShare {
-    pub fn named_sharer(&self) -> (Sharer, &Arc<str>) {
+    pub fn named_sharer(&self) -> (TenantInClass, &Arc<str>) {
         (self.sharer, &self.name)
     }
 

@@ -23,7 +23,7 @@ use super::steps::{answer, matching, screen, sources, usage};
 use super::{attempt, credit, look, redivide, settle_lost};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
-use quorate_quota::usage::{PaidFor, Payer};
+use quorate_quota::usage::{PaidQuotaWindow, Payer};
 use quorate_quota::verdict::Verdict;
 use quorate_store::{
     FoundReceipt, ReceiptAction, ReceiptRetention, ReceiptOutcome, ReceiptStep, Store, StoreError,
@@ -253,7 +253,7 @@ fn move_to_estimate(
     active: &ActivePolicies,
     charge: &mut LineCharge<'_>,
     (receipt, estimate): (&Receipt, &Estimate),
-) -> Option<Option<PaidFor>> {
+) -> Option<Option<PaidQuotaWindow>> {
     let (at, mut ended) = (estimate.window_start.unwrap_or(receipt.windows_at), None);
     match charge.counted_window() {
         Some(window) if window.end <= at => return None,
@@ -261,7 +261,7 @@ fn move_to_estimate(
             let (window, bucket) = past::window_at(active, charge, at)?;
             if let EstimateRole::Quota { size } = estimate.role {
                 let policy = Arc::clone(&charge.policy.policy.name);
-                ended = Some(PaidFor { payer: Payer { policy, bucket }, window, size });
+                ended = Some(PaidQuotaWindow { payer: Payer { policy, bucket }, window, size });
             }
             past::move_to(charge, (window, bucket), core.time().now()?);
         }
@@ -280,11 +280,11 @@ fn move_to_estimate(
 /// quota's size according to the receipt. Returns whether the credit has a part in the settlement.
 fn join_credit<'a>(
     core: &Core,
-    (quotas, found): (&mut [LineCharge<'a>], &[(Option<PaidFor>, i64)]),
+    (quotas, found): (&mut [LineCharge<'a>], &[(Option<PaidQuotaWindow>, i64)]),
     credit: &mut LineCharge<'a>,
 ) -> bool {
     if credit.cost() != Tokens::ZERO {
-        let as_estimated = found.iter().map(|(quota, size)| Some(PaidFor { size: *size, ..quota.clone()? }));
+        let as_estimated = found.iter().map(|(quota, size)| Some(PaidQuotaWindow { size: *size, ..quota.clone()? }));
         credit.advance =
             sources::advance(quotas.iter().zip(as_estimated), credit, core.receipt_limits().lifetime);
     }

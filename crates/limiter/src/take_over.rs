@@ -30,7 +30,7 @@ use futures::future::join_all;
 use quorate_bugs::{Bug, planted};
 use quorate_clock as clock;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::usage::PaidFor;
+use quorate_quota::usage::PaidQuotaWindow;
 use quorate_store::{Content, DataFile, Store, Written};
 use std::convert::Infallible;
 use std::path::Path;
@@ -196,7 +196,7 @@ fn resolve<'a>(
     active: &'a ActivePolicies,
     payer: &DebtPayer,
     now: Micros,
-) -> Option<(LineCharge<'a>, Option<PaidFor>)> {
+) -> Option<(LineCharge<'a>, Option<PaidQuotaWindow>)> {
     let DebtPayer { matched, found, scale, label, .. } = payer;
     let (window, bucket, mut ended) = (found.window, found.payer.bucket, None);
     let mut charge = matching::resolve(core, active, *matched)
@@ -207,7 +207,7 @@ fn resolve<'a>(
         let size =
             active.policy_for_bucket(charge.policy.shared, bucket, Some(window.start), matched.quota());
         let size = LineCharge { policy: size, ..charge.clone() }.size();
-        ended = Some(PaidFor { size: found.size.max(scale.count(size)), ..found.clone() });
+        ended = Some(PaidQuotaWindow { size: found.size.max(scale.count(size)), ..found.clone() });
         past::move_to(&mut charge, (window, bucket), now);
         charge.matched.bucket = bucket;
     }

@@ -12,7 +12,7 @@ use super::usage::{REPAID, UsageSource};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::{CustomerId, SharedMap};
-use quorate_quota::usage::{AdvanceLabel, PaidFor};
+use quorate_quota::usage::{AdvanceLabel, PaidQuotaWindow};
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 
@@ -219,7 +219,7 @@ impl Advances {
     }
 
     /// Replaces the advance's `quotas` after a restart of the customer has ended their windows early.
-    pub(super) fn cut_short(&mut self, id: BucketId, quotas: Vec<PaidFor>) {
+    pub(super) fn cut_short(&mut self, id: BucketId, quotas: Vec<PaidQuotaWindow>) {
         self.change(id, |advance| advance.label.quotas = quotas);
     }
 

@@ -205,10 +205,10 @@ impl Pool {
     }
 
     /// Whether a region's lease of this policy's permits ends as soon as its liveness deadline passes. See
-    /// [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
+    /// [`Policy::uses_all_permits_cut_off`](quorate_quota::policy::Policy::uses_all_permits_cut_off).
     #[must_use]
     pub fn ends_permits_with_liveness(&self, policy: u32) -> bool {
-        self.limits.policies.policy(policy).is_some_and(|policy| policy.holds_permits_alone())
+        self.limits.policies.policy(policy).is_some_and(|policy| policy.uses_all_permits_cut_off())
     }
 
     /// Whether the policy is a pooled token bucket.

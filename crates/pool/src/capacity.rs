@@ -87,21 +87,21 @@ impl PoolCapacity<'_> {
     }
 
     /// Whether a lease of permits ends as soon as its region's liveness deadline passes. See
-    /// [`Policy::holds_permits_alone`](quorate_quota::policy::Policy::holds_permits_alone).
+    /// [`Policy::uses_all_permits_cut_off`](quorate_quota::policy::Policy::uses_all_permits_cut_off).
     pub(super) fn ends_permits_with_liveness(&self) -> bool {
-        self.permits && self.slot.policy().is_some_and(|policy| policy.holds_permits_alone())
+        self.permits && self.slot.policy().is_some_and(|policy| policy.uses_all_permits_cut_off())
     }
 
     /// Whether other regions may use an unreachable region's part of the limit. See
-    /// [`Policy::spares_away_regions`](quorate_quota::policy::Policy::spares_away_regions).
-    pub(super) fn spares_away_regions(&self) -> bool {
-        self.slot.policy().is_some_and(|policy| policy.spares_away_regions())
+    /// [`Policy::reuses_away_regions_parts`](quorate_quota::policy::Policy::reuses_away_regions_parts).
+    pub(super) fn reuses_away_regions_parts(&self) -> bool {
+        self.slot.policy().is_some_and(|policy| policy.reuses_away_regions_parts())
     }
 
     /// The Raft time from which the other regions may use `region`'s part of the limit, unless the pool hears
     /// from `region` first. `None` if they may not.
     pub(super) fn away_from(&self, region: RegionId) -> Option<Micros> {
-        self.spares_away_regions().then(|| self.liveness.presence.away_from(region))?
+        self.reuses_away_regions_parts().then(|| self.liveness.presence.away_from(region))?
     }
 
     /// Whether the pool treats the region's lease as free, because the region is away (overdue to renew).

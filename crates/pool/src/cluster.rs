@@ -72,7 +72,7 @@ impl Cluster {
         let mut division = if self.has_liveness_leases() {
             policy.divide(&serving)
         } else {
-            policy.divide_without_floor(&serving)
+            policy.divide_without_min_reserve(&serving)
         }?;
         let mut shares = std::mem::take(&mut division.shares).into_iter();
         let spread = self.members.all().map(|member| if member.serves() { shares.next() } else { None });

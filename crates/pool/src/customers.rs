@@ -167,11 +167,11 @@ impl CustomerTable {
             self.count(&before, -1);
         }
         self.count(&customer, 1);
-        let bridged_until = customer.bridged_until();
-        if let Some(until) = bridged_until {
+        let anchor_transition_end = customer.anchor_transition_end();
+        if let Some(until) = anchor_transition_end {
             self.expiring.insert_cow((until, Expiring::Bridges(id)), ());
         }
-        match (&customer.terms, bridged_until) {
+        match (&customer.terms, anchor_transition_end) {
             (None, None) => self.customer_map.change(EntryChange::Customer(id, None)),
             _ => self.customer_map.put(customer),
         }
@@ -190,7 +190,7 @@ impl CustomerTable {
 
     /// Adds a customer to the counts of plans and anchors (`more` is 1), or removes it from them (-1).
     fn count(&mut self, customer: &Customer, more: i64) {
-        if let Some(until) = customer.bridged_until().filter(|_| more < 0) {
+        if let Some(until) = customer.anchor_transition_end().filter(|_| more < 0) {
             self.expiring.remove_cow(&(until, Expiring::Bridges(CustomerId::of(&customer.name))));
         }
         if customer.has_own_windows() {

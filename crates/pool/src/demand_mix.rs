@@ -6,7 +6,7 @@
 //! there. All of this is only advice: a wrong mix costs fairness, but never lets regions exceed the limit.
 
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::policy::{Class, Fraction, Sharer};
+use quorate_quota::policy::{Class, Fraction, TenantInClass};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub struct DemandMixPart {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Tenants {
-    /// One tenant, which may call other regions too. See [`Sharer::tenant`].
+    /// One tenant, which may call other regions too. See [`TenantInClass::tenant`].
     One(u64),
     /// This many tenants with about equal demand, which count as calling only this region.
     Several(u32),
@@ -107,7 +107,7 @@ impl RegionDemand<'_> {
     /// For each tenant that calls both this region and the `others`: the fraction of its demand that comes to
     /// this region.
     #[must_use]
-    pub fn parts_here(self, others: &[Self]) -> Vec<(Sharer, Fraction)> {
+    pub fn parts_here(self, others: &[Self]) -> Vec<(TenantInClass, Fraction)> {
         let one = |(class, tenants, here): (Class, Tenants, Rate)| {
             let Tenants::One(tenant) = tenants else { return None };
             let same =
@@ -115,7 +115,7 @@ impl RegionDemand<'_> {
             let elsewhere =
                 Some(same.map(|(.., rate)| rate).sum::<Rate>()).filter(|rate| rate.is_positive())?;
             let part = Tokens(Fraction::ALL.0.into()).mul_div(here.0, (here + elsewhere).0);
-            Some((Sharer { class, tenant }, Fraction(u32::try_from(part.0).ok()?.max(1))))
+            Some((TenantInClass { class, tenant }, Fraction(u32::try_from(part.0).ok()?.max(1))))
         };
         self.parts().filter_map(one).collect()
     }
@@ -218,6 +218,6 @@ mod tests {
         let (here, there) =
             (mix(&[(0, One(1), 10), (0, One(2), 10)]), mix(&[(0, One(1), 30), (1, One(2), 5)]));
         let parts = demand(&here).parts_here(&[demand(&there)]);
-        assert_eq!(parts, [(Sharer { class: Class::LIVE, tenant: 1 }, Fraction::percent(25))]);
+        assert_eq!(parts, [(TenantInClass { class: Class::LIVE, tenant: 1 }, Fraction::percent(25))]);
     }
 }

@@ -2,12 +2,12 @@
 //! although another region still renews its own.
 //!
 //! A region is away seconds before its deadline passes, and its store may still be spending its leases. So
-//! this matters only to [policies](quorate_quota::policy::Policy::spares_away_regions) that already allow an
+//! this matters only to [policies](quorate_quota::policy::Policy::reuses_away_regions_parts) that already allow an
 //! unreachable region to admit requests beyond the limit.
 
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;
-use quorate_quota::lease_times::{AWAY_AFTER, LEASE_MAX, RENEWALS};
+use quorate_quota::lease_times::{AWAY_AFTER, LEASE_MAX, RENEWALS_PER_LIVENESS};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ impl Presence {
         holders: impl Iterator<Item = RegionId>,
         now: Micros,
     ) {
-        let due = now + length.clamp(Micros::ZERO, LEASE_MAX).mul_div(1, RENEWALS) + AWAY_AFTER;
+        let due = now + length.clamp(Micros::ZERO, LEASE_MAX).mul_div(1, RENEWALS_PER_LIVENESS) + AWAY_AFTER;
         let was_quiet = self.due.values().all(|due| *due <= now);
         self.postpone(region, due, now);
         for holder in holders {

@@ -159,7 +159,7 @@ impl Schedules {
                 schedule.postpone(boundary(policy, schedule, latest_usable_window_start(furthest)));
                 schedule.decide();
             } else if !schedule.is_exhausted()
-                && schedule.newest_from().is_some_and(|from| from <= now + LAYOUT_DECIDED_AHEAD)
+                && schedule.newest_layout_start().is_some_and(|from| from <= now + LAYOUT_DECIDED_AHEAD)
             {
                 schedule.postpone(boundary(policy, schedule, now + POSTPONED_BY));
             }

@@ -6,7 +6,7 @@
 
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;
-use quorate_quota::calendar::{FAR_OFF, Window};
+use quorate_quota::calendar::{CLOCK_MISMATCH_MIN, Window};
 use quorate_quota::policy::RegionName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ impl SetBacks {
 
     /// Records a step of cluster time as a jump, if it is large.
     pub(super) fn note_time(&mut self, from: Micros, to: Micros, raft_time: Micros) {
-        if from + FAR_OFF < to {
+        if from + CLOCK_MISMATCH_MIN < to {
             self.jumps.push(ClockJump { from, to, raft_time });
             self.jumps.drain(..self.jumps.len().saturating_sub(KEPT_MAX));
         }
@@ -104,7 +104,7 @@ impl SetBacks {
     /// The jump that a set-back `by` this much undoes: the latest jump of about that size, or else the first
     /// larger one.
     pub(super) fn jump_undone_by(&self, by: Micros) -> Option<Window> {
-        let large = || self.jumps.iter().filter(|jump| by <= jump.to - jump.from + FAR_OFF);
+        let large = || self.jumps.iter().filter(|jump| by <= jump.to - jump.from + CLOCK_MISMATCH_MIN);
         let jump = large().rfind(|jump| jump.to - jump.from <= by + REBOOT_MAX).or_else(|| large().next())?;
         Some(Window { start: jump.from, end: jump.to })
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// The latest valid wall-clock reading: the end of the year 9999.
 pub const WALL_MAX: Micros = Micros::seconds(253_402_300_799);
 /// If a wall clock and cluster time differ by more than this, one of them is wrong.
-pub const FAR_OFF: Micros = Micros::seconds(60);
+pub const CLOCK_MISMATCH_MIN: Micros = Micros::seconds(60);
 
 pub(super) const DAY_S: i64 = 86_400;
 const WEEK_DAYS: i64 = 7;

@@ -16,7 +16,7 @@ mod tenant;
 mod terms;
 mod windows;
 
-pub use credits::{CreditOwner, KeptCredits, Plan, starting_credit};
+pub use credits::{CreditOwner, KeptStartingCredits, Plan, starting_credit};
 pub use pieces::{CustomersHeader, IdRanges, Piece};
 pub use scheduled::{SCHEDULED_MAX, Scheduled, ScheduledChange, Setting};
 pub use tenant::Tenant;
@@ -31,7 +31,7 @@ use super::policy::Policy;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
-use windows::Bridge;
+use windows::AnchorTransition;
 
 /// An ordered map whose copies share their memory, so that readers of a large table need no lock.
 pub type SharedMap<K, V> = immutable_chunkmap::map::Map<K, V, 32>;
@@ -78,7 +78,7 @@ pub struct Customer {
     pub terms: Option<CustomerTerms>,
     /// For each policy, the transitional quota windows around a change of the customer's anchor (billing
     /// date).
-    bridges: Vec<Bridge>,
+    bridges: Vec<AnchorTransition>,
 }
 
 /// The limit override and top-ups of one bucket in one window.
@@ -104,7 +104,7 @@ pub struct Customers {
     /// the cluster's feature level 7. The snapshot format of 0.3.0 lacks this field, so code that stores the
     /// table appends it separately.
     #[serde(skip)]
-    credits: KeptCredits,
+    credits: KeptStartingCredits,
 }
 
 /// One change to the customers table: the new state of a customer, of a bucket's adjustment, or of a kept
@@ -125,13 +125,13 @@ impl Customers {
     }
 
     #[must_use]
-    pub fn credits(&self) -> &KeptCredits {
+    pub fn credits(&self) -> &KeptStartingCredits {
         &self.credits
     }
 
     /// Completes deserialized customers with the [credits](Self::credits) that were stored after them.
     #[must_use]
-    pub fn with_credits(self, credits: KeptCredits) -> Self {
+    pub fn with_credits(self, credits: KeptStartingCredits) -> Self {
         Self { credits, ..self }
     }
 
@@ -314,7 +314,7 @@ impl Customers {
     /// Like [`Self::window_starting_at`], but searches only the transitional windows around a change of the
     /// customer's anchor or a restart of its billing period.
     #[must_use]
-    pub fn bridged_window(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
+    pub fn transitional_window(&self, policy: &Policy, bucket: BucketId, start: Micros) -> Option<Window> {
         self.customer_of(policy, bucket)?.bridged(policy).find(|window| window.start == start)
     }
 

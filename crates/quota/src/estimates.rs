@@ -7,7 +7,7 @@
 
 use crate::amount::Micros;
 use crate::bucket::BucketId;
-use crate::usage::{PaidFor, Values};
+use crate::usage::{PaidQuotaWindow, Values};
 use serde::{Deserialize, Serialize};
 
 /// The longest that a caller can keep an estimate open by reporting on it, counted from the request's check.
@@ -52,7 +52,7 @@ pub struct EstimatedCost {
 /// A bucket in one window, and what an estimate has charged it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Charged {
-    pub to: PaidFor,
+    pub to: PaidQuotaWindow,
     /// The bucket's id without a window.
     pub name: BucketId,
     /// The amount charged, in whole tokens.

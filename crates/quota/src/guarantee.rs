@@ -49,13 +49,13 @@ pub struct PoolThroughput {
     pub move_time: Micros,
     /// The highest rate for the region with the smallest reserve, when it has all the demand. It is the limit
     /// minus the other reserves, less 1% for clock drift.
-    pub alone_max: Rate,
+    pub single_region_rate_max: Rate,
     /// The rate that the limit sustains even while demand keeps moving between regions: `(burst + overshoot)
     /// / move_time`, because regions can spend the tokens they hold once per `move_time`. It is clamped
     /// between the reserves' rate and the limit's, less 1% for clock drift. Demand that stays in one region
     /// gets more, because the pool also leases rate.
-    pub moving_max: Rate,
-    /// The burst, including overshoot, at which `moving_max` reaches the whole rate: `rate * move_time`.
+    pub moving_demand_rate_max: Rate,
+    /// The burst, including overshoot, at which `moving_demand_rate_max` reaches the whole rate: `rate * move_time`.
     pub burst_needed: Tokens,
 }
 
@@ -184,8 +184,8 @@ impl PoolThroughput {
             burst,
             lease: LIVENESS_DEFAULT,
             move_time,
-            alone_max: (rate + smallest_reserve).discount(drift),
-            moving_max: by_tokens.min(division.rate).max(reserved).discount(drift),
+            single_region_rate_max: (rate + smallest_reserve).discount(drift),
+            moving_demand_rate_max: by_tokens.min(division.rate).max(reserved).discount(drift),
             burst_needed: division.rate.during(move_time),
         }
     }
@@ -223,7 +223,7 @@ mod tests {
         all_reserved.reserve = Reserve { rate: Fraction::percent(10), burst: Fraction::ALL };
         let throughput = Guarantee::of(&all_reserved, &regions(), RTT_ASSUMED).unwrap().pool.unwrap();
         assert_eq!((throughput.rate, throughput.burst), (Rate::ZERO, Tokens::ZERO));
-        assert_eq!(throughput.moving_max, Rate::per_second(10).discount(DRIFT_PPM));
+        assert_eq!(throughput.moving_demand_rate_max, Rate::per_second(10).discount(DRIFT_PPM));
     }
 
     #[test]
@@ -242,15 +242,15 @@ mod tests {
         assert!(throughput.is_short_of_burst(&guarantee));
         assert_eq!(throughput.burst_needed, Tokens::whole(45));
         // 20 tokens each 450 ms, less 1%.
-        assert_eq!(throughput.moving_max, Rate(20_000_000 * 100 / 45).discount(DRIFT_PPM));
+        assert_eq!(throughput.moving_demand_rate_max, Rate(20_000_000 * 100 / 45).discount(DRIFT_PPM));
         // All but `a`'s reserve of 7.5/s, less 1%.
-        assert_eq!(throughput.alone_max, Rate(92_500_000).discount(DRIFT_PPM));
+        assert_eq!(throughput.single_region_rate_max, Rate(92_500_000).discount(DRIFT_PPM));
 
         let guarantee =
             Guarantee::of(&policy(100, Unit::Second, 45, Mode::Strict), &regions(), RTT_ASSUMED).unwrap();
         let throughput = guarantee.pool.unwrap();
         assert!(!throughput.is_short_of_burst(&guarantee));
-        assert_eq!(throughput.moving_max, Rate::per_second(99));
+        assert_eq!(throughput.moving_demand_rate_max, Rate::per_second(99));
         assert_eq!(throughput.rate, Rate::per_second(90));
     }
 

@@ -11,7 +11,7 @@ pub const LIVENESS_DEFAULT: Micros = Micros::seconds(12);
 /// The shortest lease deadline that outlasts a Raft election.
 pub const LIVENESS_MIN: Micros = Micros::seconds(8);
 /// How many times a region renews its lease deadline within the period that one renewal grants.
-pub const RENEWALS: i64 = 6;
+pub const RENEWALS_PER_LIVENESS: i64 = 6;
 /// A region counts as away once its renewal is overdue by this much. If its daemon is running, it has noticed
 /// by then that it is cut off.
 pub const AWAY_AFTER: Micros = Micros::millis(1_500);
@@ -37,16 +37,16 @@ pub const REJOIN_WITHIN: Micros = Micros::seconds(2);
 pub const CATCH_UP_MAX: Micros = Micros::seconds(60);
 /// How long a region without requests keeps a lease that is emptier or fuller, in proportion, than the rest
 /// of the token bucket in the pool and other regions. The bucket may lose refill meanwhile.
-pub const UNEVEN_FOR: Micros = Micros::seconds(2);
+pub const LEASE_IMBALANCE_TIME_MAX: Micros = Micros::seconds(2);
 /// The lower and upper bound, in percent of the pool, on the imbalance that a lease may keep beyond
-/// `UNEVEN_FOR`. Within these bounds, a lease may be emptier or fuller than the rest of its bucket by less
+/// `LEASE_IMBALANCE_TIME_MAX`. Within these bounds, a lease may be emptier or fuller than the rest of its bucket by less
 /// than one request's cost.
-pub const UNEVEN_PERCENT: (i64, i64) = (2, 10);
+pub const LEASE_IMBALANCE_PERCENT: (i64, i64) = (2, 10);
 /// A bucket without requests for this long is idle.
 pub const IDLE_AFTER: Micros = Micros::seconds(5);
 /// Regions take turns holding a token bucket's lease only if the bucket refills one request's cost within
 /// this time. With a slower refill, a lease would be returned as idle before it could admit a request.
-pub const TURNS_WITHIN: Micros = IDLE_AFTER;
+pub const TURN_TAKING_REFILL_MAX: Micros = IDLE_AFTER;
 /// The longest sleep of the lease loop: the task that requests and returns a region's leases.
 pub const LOOP_PAUSE_MAX: Micros = Micros::millis(500);
 /// How often a region's main daemon (its member) publishes its state to the region's other daemons

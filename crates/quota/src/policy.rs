@@ -20,7 +20,7 @@ mod succession;
 mod wire;
 mod wording;
 
-pub use division::{Division, Fraction, Share, advance, empty_burst_max, unleased_lack_max};
+pub use division::{Division, Fraction, Share, advance, empty_burst_max, unleased_deficit_max};
 pub use gateway::{GatewayLevel, GatewayRule};
 pub use network::{Group, Network, NetworkError};
 pub use route::{Route, RouteError, loose_path};
@@ -35,7 +35,7 @@ use super::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
 pub use layout::{Holdings, Layout, Layouts, ShortfallCause};
 pub use schedule::{Schedule, WindowLayout};
-pub use sharing::{Class, Floor, LEAVE_DEFAULT, Sharer, Sharing, YIELDS_MAX, Yield};
+pub use sharing::{Class, Floor, LEAVE_DEFAULT, TenantInClass, Sharing, YIELDS_MAX, Yield};
 pub use succession::share_counts;
 pub use wording::{Denomination, Wording, money};
 
@@ -116,7 +116,7 @@ pub struct Policy {
     /// policy](share_counts) whose counts this one continues, or a fresh name for a sliding limit whose
     /// counts were reset.
     pub counted_as: Option<Arc<str>>,
-    /// The `on_partition` setting as written. [`Self::in_partition`] fills in the default.
+    /// The `on_partition` setting as written. [`Self::effective_on_partition`] fills in the default.
     pub on_partition: Option<OnPartition>,
     /// How many policy changes have moved capacity between the reserve and the pool, while only one region
     /// served. Only for token buckets and sliding limits. The pool increments it, and stored buckets
@@ -586,7 +586,7 @@ impl Policy {
     /// The effective `on_partition`: how much of this limit a region that is cut off may use. The default is
     /// `keep` wherever that is valid.
     #[must_use]
-    pub fn in_partition(&self) -> OnPartition {
+    pub fn effective_on_partition(&self) -> OnPartition {
         let default = || if self.needs_liveness() { OnPartition::Keep } else { OnPartition::Reserve };
         self.on_partition.unwrap_or_else(default)
     }
@@ -640,14 +640,14 @@ impl Policy {
     /// Whether a region that is cut off may use all of this policy's permits. Its lease of permits then ends
     /// at the region's shared lease deadline, so that the other regions may use them all too.
     #[must_use]
-    pub fn holds_permits_alone(&self) -> bool {
+    pub fn uses_all_permits_cut_off(&self) -> bool {
         self.leases_permits() && self.on_partition == Some(OnPartition::Local)
     }
 
     /// Whether the other regions may use the part of this limit that an unreachable region holds. Under
     /// `on_partition: local` that region admits requests without its lease, so it needs none of it.
     #[must_use]
-    pub fn spares_away_regions(&self) -> bool {
+    pub fn reuses_away_regions_parts(&self) -> bool {
         self.on_partition == Some(OnPartition::Local) && self.mode != Mode::Split
     }
 
@@ -779,13 +779,13 @@ impl Policy {
     /// Divides the limit among `regions`. Returns `None` if the policy has no limit.
     #[must_use]
     pub fn divide(&self, regions: &[RegionName]) -> Option<Division> {
-        let mut division = self.divide_without_floor(regions)?;
+        let mut division = self.divide_without_min_reserve(regions)?;
         if division.pooled && self.reserve == Reserve::default() && !self.is_sized() {
             let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();
             if self.leases_rate() {
-                division.floor_token_bucket(self.reserve.rate, &weights);
+                division.apply_min_bucket_reserves(self.reserve.rate, &weights);
             } else if self.has_short_windows() {
-                division.floor_quota(&weights, Scale::Micro);
+                division.apply_min_quota_reserves(&weights, Scale::Micro);
             }
         }
         Some(division)
@@ -794,7 +794,7 @@ impl Policy {
     /// Like [`Self::divide`], but a default reserve may be too small for one request. A cluster uses this
     /// until all its members support the minimum reserve of one token.
     #[must_use]
-    pub fn divide_without_floor(&self, regions: &[RegionName]) -> Option<Division> {
+    pub fn divide_without_min_reserve(&self, regions: &[RegionName]) -> Option<Division> {
         let weights: Vec<u32> = regions.iter().map(|region| self.weight(region)).collect();
         match self.is_sized() {
             true => self.layout(weights).divide(&self.limit, self.scale),

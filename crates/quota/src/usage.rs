@@ -59,14 +59,14 @@ impl UsageLabel {
 }
 
 /// The most quotas that may fall back on the same prepaid credit with `then`.
-pub const PLAN_QUOTAS_MAX: usize = 8;
+pub const QUOTAS_PER_CREDIT_MAX: usize = 8;
 
 /// The label of a counter that tracks an *advance*: the tokens that prepaid credit has paid because its
 /// quotas were used up. There is one counter for each combination of the quotas' windows and sizes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvanceLabel {
     /// The quotas that the credit has paid for, sorted by bucket id.
-    pub quotas: Vec<PaidFor>,
+    pub quotas: Vec<PaidQuotaWindow>,
     pub credit: Payer,
     /// The request's keys and values, as in the related rows of the usage table. Empty if no policy records
     /// usage.
@@ -75,7 +75,7 @@ pub struct AdvanceLabel {
 
 /// One window of a quota, for which prepaid credit has paid because the quota was used up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PaidFor {
+pub struct PaidQuotaWindow {
     pub payer: Payer,
     pub window: Window,
     /// The quota with its top-ups, in whole tokens.
@@ -84,7 +84,7 @@ pub struct PaidFor {
 
 /// One id for several buckets of a customer, in any order. For a single bucket, this is the bucket's own id.
 #[must_use]
-pub fn joint_id(buckets: impl IntoIterator<Item = BucketId>) -> BucketId {
+pub fn combined_bucket_id(buckets: impl IntoIterator<Item = BucketId>) -> BucketId {
     let join = |a: BucketId, b: BucketId| {
         CustomerId::in_bucket(a)
             .mark(BucketId((u128::from_be_bytes(a.0) ^ u128::from_be_bytes(b.0)).to_be_bytes()))
@@ -108,7 +108,7 @@ impl AdvanceLabel {
     /// One id for the quotas' buckets in their windows, whatever their sizes.
     #[must_use]
     pub fn id(&self) -> BucketId {
-        joint_id(self.quotas.iter().map(|quota| quota.payer.bucket))
+        combined_bucket_id(self.quotas.iter().map(|quota| quota.payer.bucket))
     }
 
     /// The span of time in which all the quotas' windows overlap.

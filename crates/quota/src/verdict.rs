@@ -174,13 +174,13 @@ impl Verdict {
     /// The most restrictive limit of one `policy`, which several descriptors may match.
     fn tightest_of(&self, policy: &Arc<str>) -> Option<&LimitVerdict> {
         let named = self.limits.iter().enumerate().filter(|(_, limit)| limit.policy == *policy);
-        let limits = named.filter_map(|(at, _)| self.in_use_for(at)).filter(|limit| !limit.unlimited);
+        let limits = named.filter_map(|(at, _)| self.limit_to_report_for(at)).filter(|limit| !limit.unlimited);
         limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
     }
 
     /// The limit to report in place of the one at the index `at`. A used-up quota whose prepaid credit is
     /// paying is replaced by that credit. A credit that is not paying is replaced by its tightest quota.
-    fn in_use_for(&self, at: usize) -> Option<&LimitVerdict> {
+    fn limit_to_report_for(&self, at: usize) -> Option<&LimitVerdict> {
         let (before, rest) = self.limits.split_at_checked(at)?;
         let is_credit = |limit: &LimitVerdict| limit.payment.map(|payment| payment.is_credit);
         match rest.first()?.payment {

@@ -14,7 +14,7 @@ use quorate_limiter::customers::ActiveCustomers;
 use quorate_limiter::histories::Histories;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::InitialLevel;
-use quorate_quota::customers::{Customers, EntryChange, KeptCredits};
+use quorate_quota::customers::{Customers, EntryChange, KeptStartingCredits};
 use quorate_quota::policy::{Division, Policy, Schedule, Share};
 use quorate_store::link::{Bytes, SharedClock};
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ pub(super) struct Edition {
     #[serde(deserialize_with = "if_present")]
     pasts: BTreeMap<u32, PastWindows>,
     #[serde(deserialize_with = "if_present")]
-    credits: KeptCredits,
+    credits: KeptStartingCredits,
     #[serde(deserialize_with = "if_present")]
     schedules: BTreeMap<u32, PublishedSchedule>,
     /// Only one region of the cluster serves callers.

@@ -323,7 +323,7 @@ impl<D: Decide> RateLimitHandler<D> {
         Ok(response::encode_message(
             &answer,
             verdict,
-            dialect.options.own_headers.then_some(&self.header_choice),
+            dialect.options.uses_region_file_headers.then_some(&self.header_choice),
         ))
     }
 

@@ -328,7 +328,7 @@ impl MemoryStore {
             let lease = lease
                 .map(|lease| self.advanced(Some(lease), ReserveShape::default(), AbsentBucket::Full, when));
             let lease = lease.as_ref().map_or_else(LeasedPermits::default, LeasedPermits::of);
-            (count, allowance.in_dataset(dataset_origin, when.now).with_leased(lease))
+            (count, allowance.allowing_for_data_loss(dataset_origin, when.now).with_leased(lease))
         };
         charged.iter().map(take_one).collect()
     }
@@ -472,7 +472,7 @@ impl MemoryShard {
     ) -> (CountState, Allowance) {
         let stored = self.counts.get(id).map(|(count, _)| count.clone());
         let count = stored.unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_dataset(dataset_origin, when.now))
+        (count, allowance.allowing_for_data_loss(dataset_origin, when.now))
     }
 
     /// Writes a counted limit's state back. A state that is not stored yet is inserted only if it `changed`.

@@ -426,7 +426,7 @@ impl TakenCharge {
         let logged: Vec<_> = charges.iter().zip(fits).map(log).collect();
         let answer = |(at, wanted, not_refunded): (usize, Option<Tokens>, _)| {
             let bucket = &buckets[at];
-            let slots = SlotOutcome { not_refunded, ..bucket.slot_times(wanted, when.now) };
+            let slots = SlotOutcome { not_refunded, ..bucket.sliding_wait_times(wanted, when.now) };
             Self {
                 fits: wanted.is_none(),
                 level: bucket.level(),

@@ -68,7 +68,7 @@ pub(super) fn describe(
         };
         writeln!(text, "    {region}: {share}")?;
     }
-    if let Some((whole, _)) = pool.filter(|_| policy.holds_permits_alone()) {
+    if let Some((whole, _)) = pool.filter(|_| policy.uses_all_permits_cut_off()) {
         writeln!(
             text,
             "  the pool lends all {whole} to whichever region needs them; one that is cut off has {whole} too"

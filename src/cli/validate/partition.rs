@@ -22,8 +22,8 @@ impl<'a> Partition<'a> {
 
     pub(super) fn to_json(&self) -> Json {
         json!({
-            "on_partition": self.division.pooled.then(|| self.policy.in_partition().name()),
-            "bound_holds": self.policy.in_partition() != OnPartition::Local && !self.policy.shadow,
+            "on_partition": self.division.pooled.then(|| self.policy.effective_on_partition().name()),
+            "bound_holds": self.policy.effective_on_partition() != OnPartition::Local && !self.policy.shadow,
         })
     }
 
@@ -32,7 +32,7 @@ impl<'a> Partition<'a> {
         if !self.has_pool() {
             return "costs nothing, since each region's share is fixed".into();
         }
-        match self.policy.in_partition() {
+        match self.policy.effective_on_partition() {
             OnPartition::Local if self.policy.leases_permits() => {
                 "a cut-off region serves the whole limit".into()
             }

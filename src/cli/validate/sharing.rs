@@ -43,7 +43,7 @@ impl SharingFigures {
         );
         let room = |&(class, floor): &(Class, Floor)| {
             let leaves = floor.fixed.of_tokens(burst);
-            let at_once = (burst - leaves).mul_div(all, all + i64::from(floor.for_tenants().0));
+            let at_once = (burst - leaves).mul_div(all, all + i64::from(floor.fairness_fraction().0));
             YieldClassAllowance {
                 name: sharing.name_of(class),
                 leaves: leaves.floor(),
@@ -51,7 +51,7 @@ impl SharingFigures {
             }
         };
         // A tenant that takes all of the rate has half of the burst as its recent use.
-        let by_tenant = floors.iter().map(|(_, floor)| floor.for_tenants().of_tokens(burst).percent(50));
+        let by_tenant = floors.iter().map(|(_, floor)| floor.fairness_fraction().of_tokens(burst).percent(50));
         let by_class =
             floors.windows(2).map(|pair| pair[1].1.fixed.of_tokens(burst) - pair[0].1.fixed.of_tokens(burst));
         let kept =

@@ -111,7 +111,7 @@ fn extra_bound_text(policy: &Policy, division: &Division) -> String {
     if policy.on_partition == Some(OnPartition::Local) && policy.leases_rate() {
         text.push_str(", and up to a minute longer");
     }
-    if policy.holds_permits_alone() {
+    if policy.uses_all_permits_cut_off() {
         let _ = write!(text, ", and up to {} s longer", division.lease.ceil_seconds());
     }
     if let Some(permits) = policy.permits().filter(|_| policy.counts_permits_later()) {

@@ -29,8 +29,8 @@ pub fn to_json(policy: &Policy, guarantee: &Guarantee) -> Json {
             "burst_micro": throughput.burst.0,
             "lease_us": throughput.lease.0,
             "move_time_us": throughput.move_time.0,
-            "alone_max_micro_per_s": throughput.alone_max.0,
-            "moving_max_micro_per_s": throughput.moving_max.0,
+            "alone_max_micro_per_s": throughput.single_region_rate_max.0,
+            "moving_max_micro_per_s": throughput.moving_demand_rate_max.0,
             "burst_needed_micro": throughput.burst_needed.0,
         })
     });
@@ -95,14 +95,14 @@ fn describe_pool(text: &mut String, guarantee: &Guarantee, throughput: &PoolThro
         "  the pool leases the rest: {}, burst {}; one region alone can have {}, burst {}",
         per_second(throughput.rate),
         tokens(throughput.burst),
-        per_second(throughput.alone_max),
+        per_second(throughput.single_region_rate_max),
         tokens(throughput.burst + least_reserve),
     )?;
     let move_ms = throughput.move_time.ceil_millis();
     writeln!(
         text,
         "  demand that moves between regions is carried up to {} (tokens take {move_ms} ms to move: a round trip and the gap between asks)",
-        per_second(throughput.moving_max),
+        per_second(throughput.moving_demand_rate_max),
     )?;
     if throughput.is_short_of_burst(guarantee) {
         writeln!(

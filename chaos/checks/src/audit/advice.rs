@@ -11,7 +11,7 @@ pub(super) const OUTAGE: &str = "`on_store_failure: allow_and_count` counts what
 
 /// For a denial in a fault. With `keeps`, the fault has only cut the region off.
 pub(super) fn to_serve(policy: &Policy, keeps: bool) -> String {
-    let can_keep = policy.needs_liveness() && policy.in_partition() == OnPartition::Reserve;
+    let can_keep = policy.needs_liveness() && policy.effective_on_partition() == OnPartition::Reserve;
     match policy.mode {
         _ if policy.serves_through_faults() => String::new(),
         Mode::Split => "`on_store_failure: allow_and_count` serves without Redis.".into(),

@@ -5,7 +5,7 @@ use super::books::{Books, Side};
 use super::bucket::{BOUNDARY, Bucket, Kind, Lean, MODE_NOTICE, size_of};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::lease_times::{LIVENESS_DEFAULT, UNEVEN_FOR, UNEVEN_PERCENT};
+use quorate_quota::lease_times::{LIVENESS_DEFAULT, LEASE_IMBALANCE_TIME_MAX, LEASE_IMBALANCE_PERCENT};
 use quorate_quota::limit::{Algorithm, Limit, Quota};
 use quorate_quota::policy::{
     Division, KEPT_PERCENT, Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share,
@@ -250,7 +250,7 @@ impl Books<'_> {
     /// That is refill which it has missed, so under one limit it is at most all the refill so far.
     pub fn uneven(&self) -> Tokens {
         let (Bucket { history, kind, .. }, Span { from, to }) = (self.bucket, self.call.span);
-        let (size, (low, high)) = (self.bucket.size_at(to), UNEVEN_PERCENT);
+        let (size, (low, high)) = (self.bucket.size_at(to), LEASE_IMBALANCE_PERCENT);
         let of_region = |region| {
             let costs = self.earlier().filter(|call| call.region == region && !call.is_read());
             let largest = costs.map(|call| call.asked().unwrap_or(0)).max();
@@ -258,7 +258,7 @@ impl Books<'_> {
         };
         let is_leased = *kind == Kind::Bucket && !self.is_split;
         let all: Tokens = (0..history.regions.len()).filter(|_| is_leased).filter_map(of_region).sum();
-        all.min(self.refill_until(from - UNEVEN_FOR))
+        all.min(self.refill_until(from - LEASE_IMBALANCE_TIME_MAX))
     }
 
     /// The most that a token bucket has gained since its first call. It is unknown after a change.

@@ -8,7 +8,7 @@ use super::bucket::{Bucket, Kind, Lean};
 use super::history::{Action, Call, Change, Request, Span, Trouble};
 use crate::reference::{Held, Reference};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
-use quorate_quota::lease_times::UNEVEN_FOR;
+use quorate_quota::lease_times::LEASE_IMBALANCE_TIME_MAX;
 use quorate_quota::policy::{OnPartition, OnStoreFailure, Share};
 use quorate_quota::verdict::Reason;
 use std::cmp::Ordering;
@@ -338,7 +338,7 @@ impl<'a> Books<'a> {
                 matches!(action.change, Change::Correct(_)) && action.span.from > call.span.to
             });
         let known =
-            history.applied_at(call.span) + if cost.is_positive() { UNEVEN_FOR } else { Micros::ZERO };
+            history.applied_at(call.span) + if cost.is_positive() { LEASE_IMBALANCE_TIME_MAX } else { Micros::ZERO };
         corrections.map(|action| action.span.from - Micros(1)).fold(known, Micros::min)
     }
 

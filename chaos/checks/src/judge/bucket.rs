@@ -133,7 +133,7 @@ impl<'a> Bucket<'a> {
 
     /// Whether its regions hold a kept part for `on_partition: keep`. A sole region needs none by default.
     pub fn plans_to_keep(&self) -> bool {
-        self.policy.in_partition() == OnPartition::Keep
+        self.policy.effective_on_partition() == OnPartition::Keep
             && (self.policy.on_partition.is_some() || self.history.regions.len() > 1)
     }
 

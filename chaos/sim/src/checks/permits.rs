@@ -109,7 +109,7 @@ impl PermitChecker {
 
 impl Inner {
     fn note_faults(&mut self, now: Micros, pool: &Pool, policy: Option<&Policy>) {
-        self.was_local |= policy.is_some_and(Policy::holds_permits_alone);
+        self.was_local |= policy.is_some_and(Policy::uses_all_permits_cut_off);
         self.was_counted_later |= policy.is_some_and(Policy::counts_permits_later);
         for member in pool.members() {
             let (faults, dataset) =

@@ -161,7 +161,7 @@ impl StoreState {
             ));
             (
                 count,
-                allowance.in_dataset(self.data.dataset_origin.unwrap_or_default(), now).with_leased(leased),
+                allowance.allowing_for_data_loss(self.data.dataset_origin.unwrap_or_default(), now).with_leased(leased),
             )
         };
         let mut counts: Vec<_> = charged_counts.iter().map(load_count).collect();
@@ -278,6 +278,6 @@ impl StoreState {
     /// The permits in use and the allowance under the current dataset.
     pub fn permits(&self, id: &BucketId, allowance: &Allowance, now: Micros) -> (CountState, Allowance) {
         let count = self.data.counts.get(id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_dataset(self.data.dataset_origin.unwrap_or_default(), now))
+        (count, allowance.allowing_for_data_loss(self.data.dataset_origin.unwrap_or_default(), now))
     }
 }

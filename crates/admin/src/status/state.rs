@@ -172,7 +172,7 @@ fn policy_states(admin: &Admin, pool: &Pool) -> Vec<PolicyState> {
                 on_partition: view
                     .division
                     .filter(|division| division.pooled)
-                    .map_or("", |_| policy.in_partition().name())
+                    .map_or("", |_| policy.effective_on_partition().name())
                     .into(),
                 on_store_failure: on_store_failure(policy.on_store_failure).into(),
                 wait_ms: u64::try_from(policy.wait.ceil_millis()).unwrap_or(0),

@@ -53,7 +53,7 @@ fn listeners(variables: &mut Variables) {
         variables.set("listen.grpc", &["GRPC_PORT", "GRPC_HOST"], grpc);
     }
     if variables.flag("GRPC_SERVER_USE_TLS")
-        && !variables.yields_to("caller_tls", &["GRPC_SERVER_*", "GRPC_CLIENT_TLS_CACERT"])
+        && !variables.is_overridden_by_file("caller_tls", &["GRPC_SERVER_*", "GRPC_CLIENT_TLS_CACERT"])
     {
         for (key, name) in
             [("caller_tls.cert", "GRPC_SERVER_TLS_CERT"), ("caller_tls.key", "GRPC_SERVER_TLS_KEY")]
@@ -65,7 +65,7 @@ fn listeners(variables: &mut Variables) {
 }
 
 fn redis(variables: &mut Variables, standalone: bool) {
-    if variables.yields_to("store.embedded", &["REDIS_*"]) {
+    if variables.is_overridden_by_file("store.embedded", &["REDIS_*"]) {
         return;
     }
     // A standalone daemon waits for Redis as long as it may, and leaves timing out to its caller, as
@@ -78,7 +78,7 @@ fn redis(variables: &mut Variables, standalone: bool) {
             format_duration(timeout.min(REDIS_TIMEOUT_MAX)),
         );
     }
-    if ["store.redis.url", "store.redis.url_file"].iter().any(|key| variables.yields_to(key, REDIS_URL)) {
+    if ["store.redis.url", "store.redis.url_file"].iter().any(|key| variables.is_overridden_by_file(key, REDIS_URL)) {
         return;
     }
     let url = redis_url(variables);
@@ -144,7 +144,7 @@ fn source(variables: &mut Variables, standalone: bool) {
     let has_source = matches!(variables.key("policies"), Some(Value::Text(_)))
         || matches!(variables.key("policies.xds"), Some(Value::List(_)))
         || variables.key("policies.xds.url").or(variables.key("policies.envoy_ratelimit")).is_some();
-    if has_source && variables.yields_to("policies", SOURCE) {
+    if has_source && variables.is_overridden_by_file("policies", SOURCE) {
         return;
     }
     if variables.choice("CONFIG_TYPE", &[("FILE", false), ("GRPC_XDS_SOTW", true)]) == Some(true) {
@@ -194,7 +194,7 @@ fn telemetry(variables: &mut Variables) {
     if let Some(format) = variables.choice("LOG_FORMAT", &[("text", "text"), ("json", "json")]) {
         variables.set("telemetry.log", &["LOG_FORMAT"], format);
     }
-    if !variables.flag("TRACING_ENABLED") || variables.yields_to("telemetry.otlp", &["TRACING_*"]) {
+    if !variables.flag("TRACING_ENABLED") || variables.is_overridden_by_file("telemetry.otlp", &["TRACING_*"]) {
         return;
     }
     if !variables.get_or("TRACING_EXPORTER_PROTOCOL", "http").eq_ignore_ascii_case("grpc") {

@@ -27,7 +27,7 @@ pub(super) fn read(variables: &mut Variables) -> RatelimitOptions {
         "LIMIT_REMAINING_HEADER",
         "LIMIT_RESET_HEADER",
     ];
-    let own_headers = variables.yields_to("limit_headers.grpc", &header_names);
+    let uses_region_file_headers = variables.is_overridden_by_file("limit_headers.grpc", &header_names);
     RatelimitOptions {
         standalone,
         debug: variables.address("DEBUG_HOST", "DEBUG_PORT", 6070),
@@ -39,9 +39,9 @@ pub(super) fn read(variables: &mut Variables) -> RatelimitOptions {
             .unwrap_or(Duration::from_secs(86_400)),
         shadow_mode: variables.flag("SHADOW_MODE"),
         quota_mode,
-        headers: (!own_headers && variables.flag("LIMIT_RESPONSE_HEADERS_ENABLED"))
+        headers: (!uses_region_file_headers && variables.flag("LIMIT_RESPONSE_HEADERS_ENABLED"))
             .then(|| headers(variables)),
-        own_headers,
+        uses_region_file_headers,
         dynamic_metadata: variables.flag("RESPONSE_DYNAMIC_METADATA"),
         starts_without_config: variables.flag("FORCE_START_WITHOUT_INITIAL_CONFIG"),
         health_needs_limits: variables.flag("HEALTHY_WITH_AT_LEAST_ONE_CONFIG_LOADED"),

@@ -114,7 +114,7 @@ impl Variables {
 
     /// Whether the region file already sets `key`. It then wins over the environment variables `names`, and a
     /// note says so.
-    pub(super) fn yields_to(&mut self, key: &str, names: &[&str]) -> bool {
+    pub(super) fn is_overridden_by_file(&mut self, key: &str, names: &[&str]) -> bool {
         let is_set = self.key(key).is_some();
         if is_set {
             self.unused(names, &format!("`{key}` is set by the region file or a QUORATE_ variable"));
@@ -125,7 +125,7 @@ impl Variables {
     /// Sets `key` in the region file, unless it is set already. Errors in the value will name the first
     /// variable of `names`.
     pub(super) fn set(&mut self, key: &str, names: &[&str], value: impl ToString) {
-        if !self.yields_to(key, names) {
+        if !self.is_overridden_by_file(key, names) {
             let position = Position::Env(names.first().copied().unwrap_or("environment").into());
             insert(&mut self.root, &key.split('.').collect::<Vec<_>>(), value.to_string(), &position);
         }
@@ -141,7 +141,7 @@ impl Variables {
     /// Sets a key to the mapping in a variable with comma-separated pairs. With `skips_others`, ignores items
     /// without the `separator`, as upstream does for some variables.
     pub(super) fn copy_pairs(&mut self, key: &str, name: &str, separator: char, skips_others: bool) {
-        let Some(pairs) = self.get(name).filter(|_| !self.yields_to(key, &[name])) else { return };
+        let Some(pairs) = self.get(name).filter(|_| !self.is_overridden_by_file(key, &[name])) else { return };
         for pair in pairs.split(',').filter(|pair| !skips_others || pair.contains(separator)) {
             let Some((entry, value)) = pair.split_once(separator) else {
                 return self.refuse(

@@ -35,7 +35,7 @@ use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, keeps_to_fair_rate_share};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
-use quorate_quota::lease_times::{TURNS_WITHIN, UNEVEN_FOR};
+use quorate_quota::lease_times::{TURN_TAKING_REFILL_MAX, LEASE_IMBALANCE_TIME_MAX};
 use quorate_quota::policy::empty_burst_max;
 
 /// A bucket counts as slow if its rate takes longer than this to fill its burst.
@@ -44,7 +44,7 @@ const SLOW_FILL_TIME: Micros = Micros::seconds(60);
 const IN_USE_FOR: Micros = Micros::seconds(60);
 /// The lease of a slowly refilling bucket counts as idle after this time without a request. The region then
 /// returns the capacity that holds no tokens, which the pool needs to take in refunds from other regions.
-const SLOW_IDLE_AFTER: Micros = UNEVEN_FOR;
+const SLOW_IDLE_AFTER: Micros = LEASE_IMBALANCE_TIME_MAX;
 /// Of a slowly refilling bucket, an idle region keeps at most this percentage of the pool as capacity without
 /// tokens.
 const IDLE_EMPTY_PERCENT: i64 = 1;
@@ -197,7 +197,7 @@ impl<'a> RatePlanner<'a> {
                 RegionDemand { rate, mix },
             )
         };
-        let refills_request_slowly = division.rate.during(TURNS_WITHIN) < input.largest_cost;
+        let refills_request_slowly = division.rate.during(TURN_TAKING_REFILL_MAX) < input.largest_cost;
         let takes_tokens_only = refills_request_slowly && view_of(Rate::ZERO, input.mix)?.is_shared;
         let fills_slowly = division.rate.during(SLOW_FILL_TIME).percent(101) < division.burst;
         // With `on_partition: keep`, small leases would leave nothing to use in a partition.
@@ -791,7 +791,7 @@ impl<'a> RatePlanner<'a> {
                 self.is_record_relied_on()
                     && !self.view.is_contended
                     && spare - self.view.spare_on_record
-                        > self.error_max(UNEVEN_FOR).max(self.input.largest_charge.min(self.burst.percent(5)))
+                        > self.error_max(LEASE_IMBALANCE_TIME_MAX).max(self.input.largest_charge.min(self.burst.percent(5)))
             }
         }
     }

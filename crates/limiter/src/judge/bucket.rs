@@ -12,7 +12,7 @@ use super::view::{BucketLosses, View};
 use crate::line::{Line, StoreAnswer};
 use quorate_pool::{Reach, ReachReading, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::lease_times::{LIVENESS_MIN, TURNS_WITHIN, UNEVEN_FOR};
+use quorate_quota::lease_times::{LIVENESS_MIN, TURN_TAKING_REFILL_MAX, LEASE_IMBALANCE_TIME_MAX};
 use quorate_quota::policy::KEPT_PERCENT;
 
 /// The funds of a line's token bucket, from the store's answer and the region's `view`.
@@ -72,7 +72,7 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     // If the caller must wait long, the lease becomes idle and is returned. Then only the reserve's rate
     // refills the store.
     let may_shrink =
-        leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(UNEVEN_FOR);
+        leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(LEASE_IMBALANCE_TIME_MAX);
     let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
     // An overloaded region may have to leave tokens to the other regions. It must then not spend its
     // overdraft on the assumption that their reserves are unspent.
@@ -96,13 +96,13 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
-    // Another region's idle lease may be full, and waste refill for `UNEVEN_FOR` before it is returned. So
+    // Another region's idle lease may be full, and waste refill for `LEASE_IMBALANCE_TIME_MAX` before it is returned. So
     // the forecast starts that much lower. The exception is a bucket that refills so fast that regions take
     // turns with it, where a late retry would miss the turn. Its forecast is lowered by at most the other
     // regions' reserves.
-    let (cost, lost) = (level_needed(line), rate.during(UNEVEN_FOR));
+    let (cost, lost) = (level_needed(line), rate.during(LEASE_IMBALANCE_TIME_MAX));
     let is_shared = view.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
-    let lost = match rate.during(TURNS_WITHIN) < cost {
+    let lost = match rate.during(TURN_TAKING_REFILL_MAX) < cost {
         true => (is_shared || view.is_replica).then_some(lost),
         false => (is_shared && lost < cost)
             .then(|| lost.min(line.size() - policy.share.burst - policy.pool_capacity)),
@@ -136,7 +136,7 @@ fn time_until_rebalanced(line: &Line<'_>, view: &View, own: IdleBucket, level: T
     let Some(reach) = view.reach() else { return Micros::ZERO };
     let level = level + reach.room(own.cap - line.policy.shape.cap, view.last_request);
     let time = IdleBucket { level, cap: Tokens::MAX, ..own }.time_for(level_needed(line));
-    time.unwrap_or_default().min(UNEVEN_FOR)
+    time.unwrap_or_default().min(LEASE_IMBALANCE_TIME_MAX)
 }
 
 /// Forecasts the tokens in reach under `on_partition: keep`. The region then never returns one part of its

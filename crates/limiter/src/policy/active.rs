@@ -144,8 +144,8 @@ impl ActivePolicies {
         let customer_keys = customer_keys.into_iter().take(CUSTOMER_KEYS_MAX).map(Box::from).collect();
         let needs_liveness = policies.iter().any(|p| {
             p.policy.needs_liveness()
-                || p.policy.holds_permits_alone()
-                || p.policy.spares_away_regions() && !p.is_sole
+                || p.policy.uses_all_permits_cut_off()
+                || p.policy.reuses_away_regions_parts() && !p.is_sole
         });
         let (order, credits) = (policies.iter().map(|p| p.id).collect(), Credits::of(&policies));
         let policies = Arc::new(policies.into_iter().map(|p| (p.id, p)).collect());

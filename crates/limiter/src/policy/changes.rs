@@ -224,7 +224,7 @@ impl LimitPeriod<'_> {
         let holdings = layouts?.holdings(&self.limit, self.policy.scale, None)?;
         let (share, rate) = (holdings.share(region), pool_rate_of(&holdings.division));
         let moves = CapacityMoves { count: self.policy.moves, pool: holdings.pool.1, rate };
-        Some(share.sole_shape(&holdings.division).with_overdraft(share.overdraft).after(moves))
+        Some(share.single_region_shape(&holdings.division).with_overdraft(share.overdraft).after(moves))
     }
 }
 

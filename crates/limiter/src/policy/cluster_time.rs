@@ -34,7 +34,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_clock::{self as clock, SteadyClock};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::{StoreWindow, WindowStart};
-use quorate_quota::calendar::{FAR_OFF, Window};
+use quorate_quota::calendar::{CLOCK_MISMATCH_MIN, Window};
 use quorate_quota::limit::Period;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -425,7 +425,7 @@ impl ClusterTime {
     #[must_use]
     pub fn has_left(&self, window: Window) -> bool {
         self.now()
-            .is_some_and(|now| window.end <= now || self.set_backs() > 0 && now + FAR_OFF < window.start)
+            .is_some_and(|now| window.end <= now || self.set_backs() > 0 && now + CLOCK_MISMATCH_MIN < window.start)
     }
 
     /// The window's start and end in the form that the store needs. `None` while cluster time is unknown.

@@ -91,7 +91,7 @@ impl ActiveCustomers {
         }
         let share = holdings.share(self.region);
         let share =
-            settled.as_ref().map_or(share, |settled| share.on_the_way_to(&settled.share(self.region)));
+            settled.as_ref().map_or(share, |settled| share.while_changing_to(&settled.share(self.region)));
         let mut own = shared.resized(applied, &holdings.division, share);
         (own.initial, own.pool_capacity) = (shared.initial, holdings.pool.1);
         own.settled_pool = settled.as_ref().map_or(holdings.pool.1, |division| division.pool().1);

@@ -16,7 +16,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_quota::limit::{Limit, Period};
-use quorate_quota::policy::{Division, OnPartition, Policy, Share, unleased_lack_max};
+use quorate_quota::policy::{Division, OnPartition, Policy, Share, unleased_deficit_max};
 use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowLossEvents};
 use quorate_telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
@@ -196,7 +196,7 @@ impl ActivePolicy {
         let Some(division) = self.division.as_ref().filter(|_| self.policy.is_token_bucket()) else {
             return self;
         };
-        Self { shape: self.share.sole_shape(division).with_overdraft(self.share.overdraft), ..self }
+        Self { shape: self.share.single_region_shape(division).with_overdraft(self.share.overdraft), ..self }
     }
 
     fn with_metrics(
@@ -283,7 +283,7 @@ impl ActivePolicy {
     /// Whether the region sizes its leases so that it can keep them in a partition. See
     /// [`Pool::plans_to_keep`](quorate_pool::Pool::plans_to_keep).
     pub(crate) fn plans_to_keep(&self) -> bool {
-        self.policy.in_partition() == OnPartition::Keep
+        self.policy.effective_on_partition() == OnPartition::Keep
             && (self.policy.on_partition.is_some() || !self.is_sole)
     }
 
@@ -302,7 +302,7 @@ impl ActivePolicy {
     /// Whether the only serving region must lease the pool's whole refill rate, for a token bucket that is
     /// `lacks` tokens below full and refills at this `rate`.
     pub(crate) fn needs_whole_rate(&self, lacks: Tokens, rate: Rate) -> bool {
-        self.is_sole && lacks > unleased_lack_max(self.whole_shape().cap) && rate < self.pool_rate()
+        self.is_sole && lacks > unleased_deficit_max(self.whole_shape().cap) && rate < self.pool_rate()
     }
 
     /// One token bucket for the whole limit. Among several regions it refills slower than written, in case a

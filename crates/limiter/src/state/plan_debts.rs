@@ -12,7 +12,7 @@ use quorate_quota::amount::{Micros, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
-use quorate_quota::usage::PaidFor;
+use quorate_quota::usage::PaidQuotaWindow;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -29,7 +29,7 @@ pub struct DebtPayer {
     /// The matched charge, with a cost of zero and the bucket's id without a window.
     pub matched: MatchedCharge,
     /// The bucket, window and size that the quota or credit had.
-    pub found: PaidFor,
+    pub found: PaidQuotaWindow,
     /// The tokens that operators' resets and corrections had added to the window.
     pub corrected: Tokens,
     pub scale: Scale,
@@ -51,7 +51,7 @@ impl ChargedPlan {
     /// An id for the plan, derived from its quotas' buckets in their windows and from their sizes.
     pub fn id(&self) -> BucketId {
         let (mut id, mut hasher) = (BucketId::default(), blake3::Hasher::new());
-        for PaidFor { payer, size, .. } in self.quotas().iter().map(|quota| &quota.found) {
+        for PaidQuotaWindow { payer, size, .. } in self.quotas().iter().map(|quota| &quota.found) {
             hasher.update(&payer.bucket.0).update(&size.to_le_bytes());
         }
         hasher.finalize_xof().fill(&mut id.0);

@@ -16,7 +16,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::estimates::{Charged, EstimateLabel, EstimatedCost, OpenEstimate};
-use quorate_quota::usage::{PaidFor, Payer, REPORT_WITHIN, UsageLabel};
+use quorate_quota::usage::{PaidQuotaWindow, Payer, REPORT_WITHIN, UsageLabel};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 use quorate_store::{ReceiptCustomer, ReceiptId, UsageCharge, UsageRefund};
 use std::sync::Arc;
@@ -91,7 +91,7 @@ fn charged(line: &Line<'_>) -> Option<Charged> {
     let size = if line.is_meter() { 0 } else { line.scale().count(line.size()) };
     let lacks_row = line.counter.as_ref().filter(|_| tokens == 0 && line.whole_cost() == Tokens::ZERO);
     let values = lacks_row.and_then(|counter| UsageLabel::decode(&counter.label)).map(|label| label.values);
-    let to = PaidFor { payer, window, size };
+    let to = PaidQuotaWindow { payer, window, size };
     Some(Charged { to, name: line.name, tokens, values: values.unwrap_or_default() })
 }
 

@@ -74,7 +74,7 @@ pub fn order<'a>(
     if core.faults().refuses_store() && counts_money(active, &matched) {
         return Ok(None);
     }
-    if !matched.replaced.is_empty() || matched.unreplaced.is_some() {
+    if !matched.replaced.is_empty() || matched.policy_ignoring_override.is_some() {
         follow_customers(active, &matched, &mut charges);
     }
     // A request that is denied regardless of its limits is charged nothing. A report of past usage is still
@@ -150,7 +150,7 @@ fn replaced_usage(active: &ActivePolicies, matched: Matched, is_admitted: bool) 
 /// Marks an override's charge as suspended if it has replaced the policy of a suspended customer.
 #[cold]
 fn follow_customers(active: &ActivePolicies, matched: &Matched, charges: &mut [LineCharge<'_>]) {
-    matched.unreplaced.into_iter().for_each(|id| overrides::note_ignored(active, id));
+    matched.policy_ignoring_override.into_iter().for_each(|id| overrides::note_ignored(active, id));
     for replaced in matched.replaced.iter().filter(|replaced| overrides::is_suspended(active, replaced)) {
         // An override is the first charge of its descriptor.
         if let Some(charge) = charges.iter_mut().find(|of| of.matched.descriptor == replaced.descriptor) {

@@ -10,7 +10,7 @@ use crate::state::deferred_cost::LimitRefill;
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::usage::{PaidFor, UsageLabel, UsagePeriod};
+use quorate_quota::usage::{PaidQuotaWindow, UsageLabel, UsagePeriod};
 
 /// The window of a `charge`'s limit at the cluster time `at`, and its bucket.
 pub fn window_at(active: &ActivePolicies, charge: &LineCharge<'_>, at: Micros) -> Option<(Window, BucketId)> {
@@ -50,7 +50,7 @@ pub fn backdate(core: &Core, active: &ActivePolicies, charges: &mut [LineCharge<
                 let paid_for = sources::paid_for(charge).map(|mut quota| {
                     quota.payer.bucket = ended.1;
                     let size = quota.size - charge.scale().count(charge.policy.topped_up);
-                    Box::new(PaidFor { window: ended.0, size, ..quota })
+                    Box::new(PaidQuotaWindow { window: ended.0, size, ..quota })
                 });
                 charge.portion.iter_mut().for_each(|portion| portion.ended.clone_from(&paid_for));
                 move_to(charge, ended, now);

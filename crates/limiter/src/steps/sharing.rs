@@ -18,7 +18,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Overdraw};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::Request;
-use quorate_quota::policy::{Class, Floor, Sharer, Sharing};
+use quorate_quota::policy::{Class, Floor, TenantInClass, Sharing};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
 /// The paused buckets among these `charges`, by their ids without a window. A refund is never paused.
@@ -76,7 +76,7 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
         (u128::from_le_bytes(hash) as u64, meter::short_value(&core.redaction().display(key, value)))
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
-    let sharer = Sharer { class, tenant };
+    let sharer = TenantInClass { class, tenant };
     Some(FairShare { bucket, sharer, name, kept_back: None, is_cost_in_flight: false, is_demand_counted: false })
 }
 

@@ -18,7 +18,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
-use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, REPORT_WITHIN, UsageLabel, joint_id};
+use quorate_quota::usage::{AdvanceLabel, PaidQuotaWindow, Payer, REPORT_WITHIN, UsageLabel, combined_bucket_id};
 use quorate_quota::verdict::{LimitVerdict, Payment};
 use quorate_store::{ReceiptRetention, ReceiptStep, StoreError, UsageCharge, UsageRefund};
 use smallvec::SmallVec;
@@ -85,10 +85,10 @@ pub fn remove_empty_credits(order: &mut Order<'_>) {
 pub fn join(quotas: &mut [LineCharge<'_>], credit: &mut LineCharge<'_>, retried: Option<&ReceiptStep>) {
     let Some(first) = quotas.first() else { return };
     let (whole, credit_pays) = (first.cost() + credit.cost(), credit.cost() != Tokens::ZERO);
-    let plan = joint_id(quotas.iter().map(|quota| quota.name));
+    let plan = combined_bucket_id(quotas.iter().map(|quota| quota.name));
     let left = quotas.iter().map(LineCharge::window_left).min().flatten();
     let paid_in_window = left.map(|left| {
-        (count_id(plan, &joint_id(quotas.iter().map(LineCharge::bucket)).0), left + COUNT_MARGIN)
+        (count_id(plan, &combined_bucket_id(quotas.iter().map(LineCharge::bucket)).0), left + COUNT_MARGIN)
     });
     let paid_for_id = retried.map(|step| {
         let is_report = first.rule == ChargeRule::Reported;
@@ -122,12 +122,12 @@ fn payer(charge: &LineCharge<'_>, bucket: BucketId) -> Payer {
 }
 
 /// The bucket, window and size of a quota, as the request finds it. `None` once its policy has no windows.
-pub fn paid_for(quota: &LineCharge<'_>) -> Option<PaidFor> {
+pub fn paid_for(quota: &LineCharge<'_>) -> Option<PaidQuotaWindow> {
     if let Some(ended) = quota.portion.as_ref().and_then(|portion| portion.ended.as_deref()) {
         return Some(ended.clone());
     }
     let size = quota.scale().count(quota.size());
-    Some(PaidFor { payer: payer(quota, quota.bucket()), window: quota.window()?, size })
+    Some(PaidQuotaWindow { payer: payer(quota, quota.bucket()), window: quota.window()?, size })
 }
 
 /// The counter of the advance: the whole tokens that `credit` pays in place of these `quotas`. The pool
@@ -136,13 +136,13 @@ pub fn paid_for(quota: &LineCharge<'_>) -> Option<PaidFor> {
 ///
 /// `None` if a quota's size is 0, since such a quota never repays.
 pub fn advance<'c, 'p: 'c>(
-    quotas: impl Iterator<Item = (&'c LineCharge<'p>, Option<PaidFor>)>,
+    quotas: impl Iterator<Item = (&'c LineCharge<'p>, Option<PaidQuotaWindow>)>,
     credit: &'c LineCharge<'p>,
     settled_within: Micros,
 ) -> Option<Box<Counter>> {
     let with_size = quotas.map(|(charge, quota)| Some((charge, quota.filter(|quota| quota.size > 0)?)));
     let (charges, mut quotas): (SmallVec<[_; 4]>, Vec<_>) = with_size.collect::<Option<_>>()?;
-    quotas.sort_unstable_by_key(|quota: &PaidFor| quota.payer.bucket);
+    quotas.sort_unstable_by_key(|quota: &PaidQuotaWindow| quota.payer.bucket);
     let mut labels =
         charges.iter().chain([&credit]).filter_map(|of| UsageLabel::decode(&of.counter.as_ref()?.label));
     let values = labels.next().map(|label| label.values).unwrap_or_default();
@@ -152,7 +152,7 @@ pub fn advance<'c, 'p: 'c>(
     let is_long = label.quotas.iter().all(|quota| quota.window.is_budget());
     let kept = if is_long { REPORT_WITHIN } else { settled_within + COUNT_MARGIN };
     Some(Box::new(Counter {
-        bucket: count_id(joint_id(charges.iter().map(|quota| quota.name)), &purpose),
+        bucket: count_id(combined_bucket_id(charges.iter().map(|quota| quota.name)), &purpose),
         window: label.window(),
         ttl: charges.iter().map(|quota| quota.window_left().unwrap_or_default()).min()? + kept,
         label: label.encode().into(),

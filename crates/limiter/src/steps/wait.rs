@@ -344,7 +344,7 @@ fn lacks_standing(core: &Core, line: &Line<'_>) -> bool {
 /// Whether this is a replica whose member can supply the line's lease even in a partition, because the region
 /// keeps it under `on_partition: keep`.
 fn lacks_lease_kept_in_partition(core: &Core, line: &Line<'_>) -> bool {
-    lacks_standing(core, line) && line.policy.policy.in_partition() == OnPartition::Keep
+    lacks_standing(core, line) && line.policy.policy.effective_on_partition() == OnPartition::Keep
 }
 
 /// The tokens that a waiting line needs. For a line with no cost to charge, that is enough to restore the

@@ -9,7 +9,7 @@ use quorate_quota::calendar::Window;
 use quorate_quota::customers::{Customer, CustomerId, Customers};
 use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::policy::Mode;
-use quorate_quota::usage::{PaidFor, Payer};
+use quorate_quota::usage::{PaidQuotaWindow, Payer};
 use std::path::Path;
 
 /// A customer's debt in a window that has this `end`, in seconds.
@@ -20,7 +20,7 @@ fn debt(customer: &str, end: i64) -> PlanDebt {
         let limit = ChargeLimit::Policy(id.into());
         DebtPayer {
             matched: MatchedCharge { limit, bucket, cost: Tokens::ZERO, descriptor: 2 },
-            found: PaidFor { payer: Payer { policy: policy.into(), bucket }, window, size: 900 },
+            found: PaidQuotaWindow { payer: Payer { policy: policy.into(), bucket }, window, size: 900 },
             corrected: Tokens(5),
             scale: Scale::Whole,
             label: customer.into(),

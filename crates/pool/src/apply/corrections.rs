@@ -191,7 +191,7 @@ impl Pool {
     ) -> Result<Vec<Tokens>, ResetRefusal> {
         let reserve = |region: &RegionId| {
             let share = self.reserve(reset.policy, reset.bucket, *region);
-            settled.map_or(share, |settled| share.on_the_way_to(&settled.share(region.0.into())))
+            settled.map_or(share, |settled| share.while_changing_to(&settled.share(region.0.into())))
         };
         let reserves: Vec<Share> = regions.iter().map(reserve).collect();
         let (capacity, ledger) = self.ledger_to_correct(reset, None)?;

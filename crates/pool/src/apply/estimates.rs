@@ -20,7 +20,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::estimates::{Charged, EstimatedCost, OpenEstimate, ReportedCost};
-use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, Values};
+use quorate_quota::usage::{AdvanceLabel, PaidQuotaWindow, Payer, Values};
 use std::collections::BTreeSet;
 
 impl Pool {
@@ -257,18 +257,18 @@ impl Pool {
     /// shortened gets its new end. A window whose usage is final is replaced by the running one.
     fn cost_in_open_windows(&self, cost: &EstimatedCost) -> EstimatedCost {
         let moved = |charged: &Charged| {
-            let (customer_map, PaidFor { payer, window, .. }) = (self.customers(), &charged.to);
+            let (customer_map, PaidQuotaWindow { payer, window, .. }) = (self.customers(), &charged.to);
             let (_, policy) = self.policy_named(&payer.policy)?;
             let window = super::subscriptions::cut_short(customer_map, policy, payer.bucket, *window)
                 .unwrap_or(*window);
             if !self.usage.is_final(payer.bucket, window) {
-                return Some(Charged { to: PaidFor { window, ..charged.to.clone() }, ..charged.clone() });
+                return Some(Charged { to: PaidQuotaWindow { window, ..charged.to.clone() }, ..charged.clone() });
             }
             let window = customer_map.window_at(policy, charged.name, self.cluster.now()?)?;
             let bucket = policy.window_bucket(charged.name, window.start)?;
             let size = policy.scale.count(self.quota_size(policy, bucket));
             let values = self.usage.row(payer.bucket).map_or(&charged.values, |row| row.values).clone();
-            let to = PaidFor { payer: Payer { bucket, ..payer.clone() }, window, size };
+            let to = PaidQuotaWindow { payer: Payer { bucket, ..payer.clone() }, window, size };
             Some(Charged { to, name: charged.name, tokens: 0, values })
         };
         let open = |charged: &Charged| moved(charged).unwrap_or_else(|| charged.clone());
@@ -320,7 +320,7 @@ impl Pool {
         for (charged, (before, after)) in
             cost.payers().zip(tokens_per_payer(cost, before).zip(tokens_per_payer(cost, after)))
         {
-            let (PaidFor { payer, window, size }, mut tokens) = (&charged.to, after.saturating_sub(before));
+            let (PaidQuotaWindow { payer, window, size }, mut tokens) = (&charged.to, after.saturating_sub(before));
             let Some((id, policy)) = self.policy_named(&payer.policy) else { continue };
             if charged.tokens == 0 && policy.keeps_usage.is_some() {
                 // This running window may replace a final one. Never refund more than it has used.

@@ -22,7 +22,7 @@ use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::customers::CustomerId;
-use quorate_quota::usage::{AdvanceLabel, PaidFor, Payer, UsageLabel, UsagePeriod, Values};
+use quorate_quota::usage::{AdvanceLabel, PaidQuotaWindow, Payer, UsageLabel, UsagePeriod, Values};
 use std::collections::BTreeSet;
 
 /// The most advances whose ended windows one log entry closes.
@@ -53,7 +53,7 @@ impl Pool {
     /// The tokens that operators' corrections have added to each quota of an advance. `None` if a quota's
     /// policy is gone.
     pub(super) fn corrections_of(&self, label: &AdvanceLabel) -> Option<Vec<i64>> {
-        let corrected = |PaidFor { payer, .. }: &PaidFor| {
+        let corrected = |PaidQuotaWindow { payer, .. }: &PaidQuotaWindow| {
             let (_, policy) = self.policy_named(&payer.policy)?;
             Some(policy.scale.count(self.limits.corrections.added(&payer.bucket)))
         };
@@ -71,13 +71,13 @@ impl Pool {
 
     /// The quotas of an advance, with the earlier end of any window that a restart of the customer has
     /// shortened.
-    fn quotas_after_restart(&self, label: &AdvanceLabel) -> Vec<PaidFor> {
-        let as_left = |quota: &PaidFor| {
+    fn quotas_after_restart(&self, label: &AdvanceLabel) -> Vec<PaidQuotaWindow> {
+        let as_left = |quota: &PaidQuotaWindow| {
             let policy = self.policy_named(&quota.payer.policy);
             let shorter = policy.and_then(|(_, policy)| {
                 cut_short(self.customers(), policy, quota.payer.bucket, quota.window)
             });
-            PaidFor { window: shorter.unwrap_or(quota.window), ..quota.clone() }
+            PaidQuotaWindow { window: shorter.unwrap_or(quota.window), ..quota.clone() }
         };
         label.quotas.iter().map(as_left).collect()
     }
@@ -149,7 +149,7 @@ impl Pool {
     fn close_advance(&mut self, id: BucketId, complete: Micros, applied: &mut Applied) -> Option<()> {
         let advance = self.advances.get(id).filter(|_| !planted(Bug::CreditNotRepaid))?;
         let label = advance.label.clone();
-        let fill = |quota: &PaidFor| {
+        let fill = |quota: &PaidQuotaWindow| {
             let (fill, others) = (self.window_fill(quota), self.advances.concerning(quota.payer.bucket));
             let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
             let is_open = quota.window.end > complete;
@@ -185,7 +185,7 @@ impl Pool {
         Some(())
     }
 
-    fn charge_quota(&mut self, label: &AdvanceLabel, quota: &PaidFor, tokens: i64, applied: &mut Applied) {
+    fn charge_quota(&mut self, label: &AdvanceLabel, quota: &PaidQuotaWindow, tokens: i64, applied: &mut Applied) {
         self.charge((label, &quota.payer), (quota.window, quota.size.try_into().ok()), tokens, applied);
     }
 

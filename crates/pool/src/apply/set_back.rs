@@ -17,7 +17,7 @@ use crate::members::MemberPhase;
 use crate::set_backs::{SetBacks, WrongClockPeriod};
 use crate::standing::StandingAllotments;
 use quorate_quota::amount::Micros;
-use quorate_quota::calendar::{FAR_OFF, Window};
+use quorate_quota::calendar::{CLOCK_MISMATCH_MIN, Window};
 use quorate_quota::policy::SHORT_WINDOW_MAX;
 
 impl Pool {
@@ -100,7 +100,7 @@ impl Pool {
     pub(super) fn without_wrong_times(&self, op: &Op) -> Option<Op> {
         let now = (self.set_backs.count() > 0).then(|| self.cluster.now())??;
         let is_unaware = |region| self.set_backs.may_have_missed_set_back(region, self.cluster.raft_time);
-        let present = |time: Micros| if time > now + FAR_OFF { now } else { time };
+        let present = |time: Micros| if time > now + CLOCK_MISMATCH_MIN { now } else { time };
         let incomplete =
             |report: &UsageReport| Box::new(UsageReport { complete_until: Micros::ZERO, ..report.clone() });
         Some(match op {

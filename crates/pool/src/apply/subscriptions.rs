@@ -127,5 +127,5 @@ pub(super) fn cut_short(
     bucket: BucketId,
     window: Window,
 ) -> Option<Window> {
-    customer_map.bridged_window(policy, bucket, window.start).filter(|known| known.end < window.end)
+    customer_map.transitional_window(policy, bucket, window.start).filter(|known| known.end < window.end)
 }

@@ -59,7 +59,7 @@ impl Pool {
         raft_time: Micros,
         me: RegionId,
     ) -> Option<Viewpoint<'a>> {
-        self.limits.policies.policy(policy).filter(|policy| policy.spares_away_regions())?;
+        self.limits.policies.policy(policy).filter(|policy| policy.reuses_away_regions_parts())?;
         self.cluster.away(raft_time).find(|region| *region != me)?;
         let (capacity, ledger) = self.ledger_with_known_capacity(policy, bucket, raft_time, known)?;
         Some(Viewpoint { pool: self, capacity, ledger, bucket, me })

@@ -112,7 +112,7 @@ impl Pool {
             free: shown((free + void, free_burst)),
             level: capacity.scale.shown(ledger.level.tokens),
             frozen: ledger.frozen,
-            fits_later: capacity.has_layout() || capacity.spares_away_regions() && !capacity.permits,
+            fits_later: capacity.has_layout() || capacity.reuses_away_regions_parts() && !capacity.permits,
         })
     }
 
@@ -147,7 +147,7 @@ impl Pool {
             // of the bucket's own limit, the return of an unreachable region, and the end of its window,
             // which takes away the tokens that an operator gave back.
             let lags = capacity.has_layout()
-                || capacity.spares_away_regions()
+                || capacity.reuses_away_regions_parts()
                 || window.is_some_and(|window| window.end <= now);
             let rebased = lags.then(|| self.ledgers.at(&self.limits.policies, &capacity, *id, ledger.at));
             rebased.as_ref().unwrap_or(ledger).check(&capacity).map_err(|breach| (*id, breach))

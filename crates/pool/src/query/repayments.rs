@@ -14,7 +14,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::policy::Policy;
-use quorate_quota::usage::{AdvanceLabel, PaidFor};
+use quorate_quota::usage::{AdvanceLabel, PaidQuotaWindow};
 
 /// The repayment that quotas can make to their credit now, and what holds up the rest.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl Pool {
     /// in a pool move, so that quotas and credit together keep their bound.
     pub(crate) fn due_to_credit(&self, advance: &Advance) -> Option<DueRepayments> {
         let (AdvanceLabel { quotas, credit, .. }, now) = (&advance.label, self.cluster.now()?);
-        let has_ended = |quota: &PaidFor| quota.window.end <= now;
+        let has_ended = |quota: &PaidQuotaWindow| quota.window.end <= now;
         if quotas.iter().all(has_ended) {
             return Some(DueRepayments { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
         }
@@ -68,18 +68,18 @@ impl Pool {
         Some(DueRepayments { now: advance.due(&fills, most), awaits })
     }
 
-    fn account_of(&self, quota: &PaidFor) -> Option<BucketInWindow> {
+    fn account_of(&self, quota: &PaidQuotaWindow) -> Option<BucketInWindow> {
         Some((self.policy_named(&quota.payer.policy)?.0, quota.payer.bucket, quota.window))
     }
 
     /// The limit and spending of a quota's window. An unknown window counts as having no room.
-    pub(crate) fn window_fill(&self, quota: &PaidFor) -> QuotaWindowSpending {
+    pub(crate) fn window_fill(&self, quota: &PaidQuotaWindow) -> QuotaWindowSpending {
         self.known_window_fill(quota).unwrap_or_default()
     }
 
     /// The limit and spending of a quota's window, if known. For an ended window that requires counted usage,
     /// since its ledger is gone.
-    pub(crate) fn known_window_fill(&self, PaidFor { payer, window, .. }: &PaidFor) -> Option<QuotaWindowSpending> {
+    pub(crate) fn known_window_fill(&self, PaidQuotaWindow { payer, window, .. }: &PaidQuotaWindow) -> Option<QuotaWindowSpending> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
         if self.cluster.now() >= Some(window.end) {

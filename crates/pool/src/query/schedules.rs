@@ -27,8 +27,8 @@ impl Pool {
     pub fn layout_changes(&self, now: Micros) -> Vec<LayoutChange> {
         let changes = self.limits.policies.iter().filter_map(|(id, policy, _)| {
             let schedule = self.limits.schedule(id)?;
-            let (from, running) = (schedule.newest_from()?, policy.window_at(now)?);
-            if schedule.is_like_newest(running.start) {
+            let (from, running) = (schedule.newest_layout_start()?, policy.window_at(now)?);
+            if schedule.is_divided_like_newest(running.start) {
                 return None;
             }
             let awaited = schedule.awaited_version().into_iter().flat_map(|version| self.unacked(version));
@@ -54,7 +54,7 @@ impl Limits {
     pub fn schedules(&self) -> impl Iterator<Item = (u32, &Schedule)> {
         self.policies.iter().filter_map(|(id, policy, _)| {
             let schedule = self.schedule(id)?;
-            (policy.is_sized() || schedule.newest_from().is_some()).then_some((id, schedule))
+            (policy.is_sized() || schedule.newest_layout_start().is_some()).then_some((id, schedule))
         })
     }
 

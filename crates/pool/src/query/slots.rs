@@ -184,7 +184,7 @@ impl<'a> SlotViewpoint<'a> {
         let spare = (record.free_slots() - record.slots_taken_by_waiters()).min(record.burst).or_zero();
         let next = slots.forecast.steps().enumerate().find(|(_, (at, _))| *at > self.ledger.at);
         let horizon = match next {
-            Some((1.., (at, _))) if slots.forecast.is_shortened() => at.max(self.ledger.at + FORECAST_STALENESS_MAX),
+            Some((1.., (at, _))) if slots.forecast.may_have_merged_steps() => at.max(self.ledger.at + FORECAST_STALENESS_MAX),
             _ => self.ledger.at + FORECAST_STALENESS_MAX,
         };
         let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);

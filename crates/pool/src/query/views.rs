@@ -15,7 +15,7 @@ use crate::members::Member;
 use crate::record::LeaseRecord;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::BucketId;
-use quorate_quota::policy::{Fraction, Sharer};
+use quorate_quota::policy::{Fraction, TenantInClass};
 
 /// A token bucket as one region sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -226,7 +226,7 @@ impl Pool {
         raft_time: Micros,
         me: RegionId,
         demand: RegionDemand<'_>,
-    ) -> Vec<(Sharer, Fraction)> {
+    ) -> Vec<(TenantInClass, Fraction)> {
         let Some((_, ledger)) = self.ledger_at(policy, bucket, raft_time) else { return Vec::new() };
         let others = ledger.records.iter().filter(|record| record.region != me);
         demand.parts_here(&Vec::from_iter(others.map(LeaseRecord::region_demand)))

@@ -157,7 +157,7 @@ impl<'a> RunningLimit<'a> {
             }
             _ if !slot.has_windows() => None,
             (Some(held), Some(schedule)) => {
-                let before = schedule.newest_from().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
+                let before = schedule.newest_layout_start().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
                 let is_settled = pool.is_settled() && schedule.awaited_version().is_none();
                 Some((held, if is_settled { WindowsUntil::Before(before) } else { WindowsUntil::Unsettled }))
             }

@@ -7,7 +7,7 @@ use quorate_pool::*;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
-use quorate_quota::usage::{PaidFor, Payer};
+use quorate_quota::usage::{PaidQuotaWindow, Payer};
 
 fn shop() -> Pool {
     quorate_fixtures::crowd::shop(FEATURE_LEVEL)
@@ -90,7 +90,7 @@ fn report_of_both(pool: &mut Pool, [in_quota, in_other, in_credit]: [i64; 3], en
     };
     let window = Window { start: hour(0), end: hour(ends) };
     let payer = Payer { policy: other.name, bucket: bucket_of(0) };
-    advances.counts[0].0.quotas.push(PaidFor { payer, window, size: 1_000 });
+    advances.counts[0].0.quotas.push(PaidQuotaWindow { payer, window, size: 1_000 });
     usage.periods[0].1[0].total = in_other;
     apply(pool, 1, ops);
     used_of_all(pool)

@@ -24,7 +24,7 @@ fn a_silent_region_keeps_half_for_an_hour() {
     }
     live(&mut pool, 1, &[A, B]);
     let liveness = pool.cluster().liveness(A, 1).unwrap();
-    assert_eq!(liveness.keeps_since, Some(liveness.incarnation), "the store must not revive it");
+    assert_eq!(liveness.first_kept_incarnation, Some(liveness.incarnation), "the store must not revive it");
 }
 
 #[test]

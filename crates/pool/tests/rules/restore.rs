@@ -171,7 +171,7 @@ fn windows_begun_by_the_new_members_clocks_are_empty() {
         let [withheld] = &new.withheld(later)[..] else { panic!("one quota") };
         assert_eq!((withheld.tokens, &withheld.causes[..]), (withheld.whole, &[WithheldBy::Restore][..]));
         assert_eq!(new.reserve(0, BUCKET, A), Share::default(), "{mode:?}");
-        let whole_from = new.limits().schedule(0).unwrap().newest_from().unwrap();
+        let whole_from = new.limits().schedule(0).unwrap().newest_layout_start().unwrap();
         assert!((later..later + Micros::seconds(10)).contains(&whole_from), "later windows are whole");
         let granted = |new: &mut Pool, seq, start| {
             let epoch = new.epoch(A).0;

@@ -170,7 +170,7 @@ impl StoreWindow {
     }
 
     /// Whether a bucket that this dataset does not hold is unused. Takes times on the store's clock.
-    pub(super) fn is_recorded_by(self, dataset: DatasetOrigin) -> bool {
+    pub(super) fn is_absent_unused_in(self, dataset: DatasetOrigin) -> bool {
         match self.start {
             WindowStart::At(start) => start > Micros::ZERO && (dataset.full || start > dataset.start),
             WindowStart::LongAgo => false,

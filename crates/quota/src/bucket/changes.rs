@@ -26,7 +26,7 @@ pub struct AbsentLevel {
     level: Option<InitialLevel>,
     /// The level of absent buckets if their refill at former rates does not count. It replaces `level` when
     /// the region's `part` of the rate falls.
-    if_moved: Option<InitialLevel>,
+    level_if_rate_share_falls: Option<InitialLevel>,
 }
 
 /// What `AbsentLevel` needs to know of a policy change, besides the new reserve.
@@ -40,36 +40,36 @@ pub struct ChangeContext {
     pub delay: Micros,
     /// Whether the pool holds the region's fraction of a raised rate for it until the region acknowledges the
     /// change. False with an older Raft log.
-    pub is_part_held: bool,
+    pub pool_holds_rate_share: bool,
 }
 
 impl AbsentLevel {
     /// Creates the state from the pair that [`Self::levels`] returned earlier, or from one level given twice.
     #[must_use]
-    pub fn new(shape: ReserveShape, part: Fraction, [level, if_moved]: [Option<InitialLevel>; 2]) -> Self {
-        Self { shape, part, level, if_moved }
+    pub fn new(shape: ReserveShape, part: Fraction, [level, level_if_rate_share_falls]: [Option<InitialLevel>; 2]) -> Self {
+        Self { shape, part, level, level_if_rate_share_falls }
     }
 
     /// The starting level of absent buckets, and the level that replaces it if the region's fraction of the
     /// rate falls.
     #[must_use]
     pub fn levels(&self) -> [Option<InitialLevel>; 2] {
-        [self.level, self.if_moved]
+        [self.level, self.level_if_rate_share_falls]
     }
 
     /// The state after a policy change that gives the region the reserve `shape`. `part` is the region's
     /// fraction of the limit's rate under the newest policies, however large that limit is.
     #[must_use]
     pub fn changed(self, shape: ReserveShape, part: Fraction, when: ChangeContext) -> Self {
-        let keeps_part = when.is_part_held && part >= self.part;
-        let level = if keeps_part { self.level } else { self.if_moved };
+        let keeps_part = when.pool_holds_rate_share && part >= self.part;
+        let level = if keeps_part { self.level } else { self.level_if_rate_share_falls };
         if shape == self.shape {
             return Self { part, level, ..self };
         }
         let fastest = if keeps_part { shape.rate().max(self.shape.rate()) } else { shape.rate() };
         let after =
-            |level, rate| Some(self.worst_bucket(level, rate, when)).filter(|worst| worst.level < shape.cap);
-        Self { shape, part, level: after(level, fastest), if_moved: after(self.if_moved, shape.rate()) }
+            |level, rate| Some(self.lowest_absent_level(level, rate, when)).filter(|worst| worst.level < shape.cap);
+        Self { shape, part, level: after(level, fastest), level_if_rate_share_falls: after(self.level_if_rate_share_falls, shape.rate()) }
     }
 
     /// The lowest level that an absent bucket can have, assuming that buckets refill at `rate` from the
@@ -78,7 +78,7 @@ impl AbsentLevel {
     /// The worst case is a bucket that is empty at the change, and expires when the former rate would have
     /// filled it. The result is that bucket's level at its expiry. The level does not rise until `rate` would
     /// have refilled that much. A larger capacity adds no tokens.
-    fn worst_bucket(&self, before: Option<InitialLevel>, rate: Rate, when: ChangeContext) -> InitialLevel {
+    fn lowest_absent_level(&self, before: Option<InitialLevel>, rate: Rate, when: ChangeContext) -> InitialLevel {
         let (old, ChangeContext { dataset_origin, now, delay, .. }) = (self.shape, when);
         let at_expiry =
             |level: Tokens| if rate < old.rate() { level.mul_div(rate.0, old.rate().0) } else { level };

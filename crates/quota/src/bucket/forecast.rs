@@ -45,7 +45,7 @@ impl Forecast {
 
     /// Whether entries may have been merged, so that some slots free earlier than their step says.
     #[must_use]
-    pub fn is_shortened(&self) -> bool {
+    pub fn may_have_merged_steps(&self) -> bool {
         self.0.len() >= STEPS_MAX
     }
 

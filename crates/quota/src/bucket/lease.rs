@@ -67,14 +67,14 @@ pub struct Liveness {
     pub until: Micros,
     /// The oldest incarnation whose leases still have their kept parts: the rate and burst that outlast the
     /// deadline.
-    pub keeps_since: Option<Incarnation>,
+    pub first_kept_incarnation: Option<Incarnation>,
 }
 
 impl Liveness {
     /// A liveness under which no lease outlasts the deadline: there are no kept parts.
     #[must_use]
     pub const fn new(incarnation: Incarnation, until: Micros) -> Self {
-        Self { incarnation, until, keeps_since: None }
+        Self { incarnation, until, first_kept_incarnation: None }
     }
 }
 
@@ -190,7 +190,7 @@ impl InstalledLease {
 
     /// The lease as the daemon with this store `session` may use it, or `None` if it may not. A new session
     /// inherits any quota allotment, but other leases only from its own Raft node.
-    pub(super) fn in_session(self, session: u64) -> Option<Self> {
+    pub(super) fn inherited_by_session(self, session: u64) -> Option<Self> {
         if self.session == session {
             return Some(self);
         }

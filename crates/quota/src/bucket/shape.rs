@@ -102,7 +102,7 @@ impl ReserveShape {
 
     /// The shape under which a store keeps a sliding limit's lease, which it stores separately from the log.
     #[must_use]
-    pub fn of_lease_alone(&self) -> Self {
+    pub fn lease_only_shape(&self) -> Self {
         Self::default().after(CapacityMoves { count: self.moves.count, ..CapacityMoves::default() })
     }
 

@@ -82,7 +82,7 @@ impl SlotLog {
         self.entries.last().map_or(Micros::ZERO, |(at, _)| *at)
     }
 
-    fn free_due(&mut self, now: Micros) {
+    fn free_expired_slots(&mut self, now: Micros) {
         self.entries.retain(|(at, _)| *at > now);
     }
 
@@ -131,7 +131,7 @@ impl Bucket {
     /// Removes and returns the log. A sliding limit's bucket is left with only its lease.
     pub(super) fn take_log(&mut self) -> SlotLog {
         if self.shape.slide().is_some() {
-            (self.shape, self.level) = (self.shape.of_lease_alone(), Default::default());
+            (self.shape, self.level) = (self.shape.lease_only_shape(), Default::default());
         }
         std::mem::take(&mut self.log)
     }
@@ -149,13 +149,13 @@ impl Bucket {
         self.is_reserve_lost =
             shape.slide().is_some_and(follows_loss) && !planted(Bug::SlidingReserveAfterLoss);
         (self.shape, self.log) = (shape.clamped(), log);
-        self.log.free_due(now);
-        self.follow_log();
+        self.log.free_expired_slots(now);
+        self.recompute_sliding_level();
         self
     }
 
     /// Recomputes a sliding limit's level. Call this after the lease or the log has changed.
-    pub(super) fn follow_log(&mut self) {
+    pub(super) fn recompute_sliding_level(&mut self) {
         if self.shape.slide().is_some() {
             let reserve = if self.is_reserve_lost { Tokens::ZERO } else { self.shape.cap };
             self.level.tokens = cap_sum(reserve, self.leased().1) - self.log.used();
@@ -173,14 +173,14 @@ impl Bucket {
         } else {
             self.log.occupy(cost, slide, when);
         }
-        self.follow_log();
+        self.recompute_sliding_level();
         not_refunded
     }
 
     /// The time until the next slot frees and, for a charge that did not fit, the time until the level
     /// reaches `wanted`.
     #[must_use]
-    pub fn slot_times(&self, wanted: Option<Tokens>, now: Micros) -> SlotOutcome {
+    pub fn sliding_wait_times(&self, wanted: Option<Tokens>, now: Micros) -> SlotOutcome {
         if self.shape.slide().is_none() {
             return SlotOutcome::default();
         }

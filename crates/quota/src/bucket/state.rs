@@ -72,7 +72,7 @@ impl Bucket {
         let log = stored.as_mut().map(Self::take_log).unwrap_or_default();
         if shape.slide().is_some() {
             let lease =
-                Self::load(stored, shape.of_lease_alone(), AbsentBucket::Full, dataset_origin, session, when);
+                Self::load(stored, shape.lease_only_shape(), AbsentBucket::Full, dataset_origin, session, when);
             return lease.with_log(log, shape, dataset_origin, when.now);
         }
         let (shape, standing) = shape.without_standing();
@@ -117,7 +117,7 @@ impl Bucket {
             own.until = own.until.max(live.until.min(lease.fenced_until));
         }
         let is_kept =
-            live.keeps_since.is_some_and(|first| own.incarnation.is_between(first, live.incarnation));
+            live.first_kept_incarnation.is_some_and(|first| own.incarnation.is_between(first, live.incarnation));
         if is_kept && planted(Bug::KeptLeaseRevived) {
             own.until = live.until;
         }
@@ -150,7 +150,7 @@ impl Bucket {
             log: SlotLog::default(),
         };
         if shape.is_windowed() {
-            let unspent = initial.window().is_some_and(|window| window.is_recorded_by(dataset_origin));
+            let unspent = initial.window().is_some_and(|window| window.is_absent_unused_in(dataset_origin));
             let level = if unspent { full.level } else { Level::new(Tokens::ZERO) };
             let window_end = initial.window().map(|window| Micros(clamp_exact(window.end.0)));
             return Self { level, window_end, is_reserve_lost: !unspent, ..full };
@@ -233,7 +233,7 @@ impl Bucket {
                 ((self.level.tokens + gain).max(Tokens(-EXACT_MAX)), shape.cap);
         }
         let (mut rate, mut cap) = (self.shape.rate().min(shape.rate()), self.shape.cap.min(shape.cap));
-        self.lease = self.lease.and_then(|lease| lease.in_session(session));
+        self.lease = self.lease.and_then(|lease| lease.inherited_by_session(session));
         let running = self.lease.filter(|lease| lease.held().is_any());
         let is_raised = shape.cap > self.shape.cap && shape.rate() >= self.shape.rate();
         if let Some(at) = since.changed.filter(|_| self.shape.refills() && !is_raised)
@@ -419,7 +419,7 @@ impl Bucket {
         }
         let before = self.level.tokens;
         self.level.clip(self.cap().min(hold.tokens.or_zero().max(before - released)));
-        self.follow_log();
+        self.recompute_sliding_level();
         Shrunk { returned: before - self.level.tokens, burst, rate }
     }
 
@@ -477,7 +477,7 @@ impl Bucket {
         });
         self.level.tokens += (granted - already_granted).or_zero();
         self.level.clip(self.cap());
-        self.follow_log();
+        self.recompute_sliding_level();
     }
 
     /// The store time after which the bucket equals an absent one, so the store may evict it.

@@ -262,7 +262,7 @@ fn absent_buckets_refill_at_the_former_rate_while_the_region_keeps_its_part() {
         dataset_origin: FULL,
         now: Micros::seconds(seconds),
         delay: Micros::ZERO,
-        is_part_held: true,
+        pool_holds_rate_share: true,
     };
     let after = |old, new, part| AbsentLevel::new(old, half, [None; 2]).changed(new, part, at(50));
     let initial = |level, at| Some(InitialLevel { level: Tokens::whole(level), at: Micros::seconds(at) });
@@ -333,11 +333,11 @@ proptest! {
     /// A bucket recreated from an `InitialLevel` never holds more than the model's, through any policy
     /// changes, expiries and data losses.
     #[test]
-    fn expiry_never_creates_tokens(steps in prop::collection::vec(step(), 1..60), rate in 1_i64..5_000_000, cap in 1_i64..40_000_000, is_part_held: bool, asks_pool: bool) {
+    fn expiry_never_creates_tokens(steps in prop::collection::vec(step(), 1..60), rate in 1_i64..5_000_000, cap in 1_i64..40_000_000, pool_holds_rate_share: bool, asks_pool: bool) {
         let first = ReserveShape::refilling(Rate(rate), Tokens(cap));
         let mut absent = AbsentLevel::new(first, Fraction::ALL, [None; 2]);
         let buckets = (0..4).map(|id| (id, Level::new(first.cap))).collect();
-        let mut model = Model { shape: first, fastest: (is_part_held && !asks_pool).then_some(first.rate()), buckets };
+        let mut model = Model { shape: first, fastest: (pool_holds_rate_share && !asks_pool).then_some(first.rate()), buckets };
         // Each bucket with the expiry that its last use set.
         let mut stored: BTreeMap<u8, (Bucket, Micros)> = BTreeMap::new();
         let (mut now, mut initial, mut dataset_origin) = (Micros::seconds(1_000), None, FULL);
@@ -351,7 +351,7 @@ proptest! {
                 Step::Change(rate, cap) => {
                     let new = ReserveShape::refilling(Rate(rate), Tokens(cap));
                     let before = dataset_origin.initial_level(model.shape, initial, now);
-                    absent = absent.changed(new, Fraction::ALL, ChangeContext { dataset_origin, now, delay: Micros::ZERO, is_part_held });
+                    absent = absent.changed(new, Fraction::ALL, ChangeContext { dataset_origin, now, delay: Micros::ZERO, pool_holds_rate_share });
                     initial = if asks_pool { InitialLevel::after_change(model.shape, new, Micros::ZERO, before, now) } else { absent.levels()[0] };
                     // Advance every bucket, because one that is idle through two changes misses the first.
                     for (b, _) in stored.values_mut() {

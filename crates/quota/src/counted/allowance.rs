@@ -40,7 +40,7 @@ pub struct Allowance {
 impl Allowance {
     /// Applies a data loss: the store presumes the whole allowance used until the lost usage has expired.
     #[must_use]
-    pub fn in_dataset(self, dataset_origin: DatasetOrigin, now: Micros) -> Self {
+    pub fn allowing_for_data_loss(self, dataset_origin: DatasetOrigin, now: Micros) -> Self {
         let loss_expiry = dataset_origin.start + self.span.max(self.loss_span);
         if dataset_origin.full
             || self.forgives_loss
@@ -55,13 +55,13 @@ impl Allowance {
     /// Fills in the store's current lease, if this limit uses leases.
     #[must_use]
     pub fn with_leased(self, leased: LeasedPermits) -> Self {
-        let permits = self.usable_of(leased.permits);
+        let permits = self.usable_leased_permits(leased.permits);
         Self { leased: self.leased.map(|_| LeasedPermits { permits, ..leased }), ..self }
     }
 
     /// How many of the `leased` permits the region may use, so that reserve plus lease stays within the whole
     /// limit.
-    pub(super) fn usable_of(&self, leased: i64) -> i64 {
+    pub(super) fn usable_leased_permits(&self, leased: i64) -> i64 {
         self.whole.map_or(leased, |whole| leased.min(whole.saturating_sub(self.limit).max(0)))
     }
 

@@ -91,7 +91,7 @@ impl DraftUsage {
     }
 
     /// What `charge` refunds beyond the refundable usage.
-    fn beyond_usage(&self, charge: &CountedCharge) -> i64 {
+    fn refund_beyond_usage(&self, charge: &CountedCharge) -> i64 {
         let refund = if charge.action == CountAction::Count { charge.cost.saturating_neg() } else { 0 };
         refund.saturating_sub(self.added).saturating_sub(self.stored).max(0)
     }
@@ -136,7 +136,7 @@ pub fn check(
     let (mut allowed, mut not_refunded) = (true, Vec::with_capacity(charges.len()));
     let fits = charges.iter().map(|charge| {
         let found = counts.get(charge.bucket).zip(drafts.get_mut(charge.bucket));
-        not_refunded.push(found.as_ref().map_or(0, |(_, draft)| draft.beyond_usage(charge)));
+        not_refunded.push(found.as_ref().map_or(0, |(_, draft)| draft.refund_beyond_usage(charge)));
         let (fits, wait) = found.map_or((false, None), |((count, allowance), draft)| {
             check_one(count, allowance, draft, charge, when)
         });

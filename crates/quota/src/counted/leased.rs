@@ -75,7 +75,7 @@ pub struct ShrunkPermits {
 /// reserve.
 ///
 /// `bucket` and `count` must be advanced to the present, and `allowance` must come from
-/// [`Allowance::in_dataset`].
+/// [`Allowance::allowing_for_data_loss`].
 pub fn shrink(
     bucket: &mut Bucket,
     count: &CountState,
@@ -100,6 +100,6 @@ pub fn shrink(
 #[must_use]
 pub fn available(bucket: &Bucket, count: &CountState, allowance: &Allowance, now: Micros) -> Tokens {
     let capacity =
-        allowance.limit_at(now).saturating_add(allowance.usable_of(LeasedPermits::of(bucket).permits));
+        allowance.limit_at(now).saturating_add(allowance.usable_leased_permits(LeasedPermits::of(bucket).permits));
     Tokens::whole(capacity.saturating_sub(count.in_use(now)).max(0))
 }

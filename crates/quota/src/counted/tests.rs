@@ -247,7 +247,7 @@ fn data_loss_blocks_the_allowance_for_one_span() {
         let whole = recorder.allowance;
         for (after, fits) in [(0, false), (30 * SECOND, false), (60 * SECOND - 1, false), (60 * SECOND, true)]
         {
-            recorder.allowance = whole.in_dataset(lost, Micros(start + after));
+            recorder.allowance = whole.allowing_for_data_loss(lost, Micros(start + after));
             let outcome = recorder.act(start + after, 1, act);
             assert_eq!(outcome.fits, fits, "{kind:?} {after}");
             if !fits {
@@ -255,7 +255,7 @@ fn data_loss_blocks_the_allowance_for_one_span() {
             }
         }
         let intact = DatasetOrigin { full: true, ..lost };
-        assert_eq!(whole.in_dataset(intact, lost.start), whole);
+        assert_eq!(whole.allowing_for_data_loss(intact, lost.start), whole);
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The most former starting credits that are remembered for one plan. Beyond that the oldest two are merged,
 /// keeping the larger amount.
-const OFFERS_MAX: usize = 64;
+const FORMER_CREDITS_MAX: usize = 64;
 
 /// A plan's name, or `None` for the customers without one.
 pub type Plan = Option<Arc<str>>;
@@ -34,29 +34,29 @@ pub enum CreditOwner {
 /// The starting credits that customers keep after an offer was lowered, by the name of the prepaid policy.
 /// Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptCredits(Arc<BTreeMap<Arc<str>, PolicyCredits>>);
+pub struct KeptStartingCredits(Arc<BTreeMap<Arc<str>, PolicyCredits>>);
 
 /// The starting credits that are kept under one prepaid policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PolicyCredits {
     /// Each plan's former starting credits: oldest first, and each smaller than the one before.
-    offers: SharedMap<Plan, Vec<FormerOffer>>,
+    offers: SharedMap<Plan, Vec<FormerStartingCredit>>,
     /// The starting credits that individual customers keep.
     customers: SharedMap<CustomerId, u64>,
 }
 
 /// A starting credit that a plan offered before it was lowered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct FormerOffer {
+struct FormerStartingCredit {
     /// The credit applies to customers whose record has this revision or an earlier one.
     until: u64,
     credit: u64,
 }
 
-impl KeptCredits {
+impl KeptStartingCredits {
     /// The starting credit that a customer keeps under a policy, or 0.
     pub(super) fn of(&self, policy: &str, id: CustomerId, customer: &Customer) -> u64 {
-        self.0.get(policy).map_or(0, |kept| kept.own(id).max(kept.offered_to(customer)))
+        self.0.get(policy).map_or(0, |kept| kept.own(id).max(kept.credit_kept_through_plan(customer)))
     }
 
     /// Records that `keeper` keeps at least `credit`. `revision` is the current revision of the customers.
@@ -67,8 +67,8 @@ impl KeptCredits {
             CreditOwner::Subscribers(plan) => {
                 let offers = kept.offers.get_or_insert_cow(plan.clone(), Vec::new);
                 offers.retain(|offer| offer.credit > credit);
-                offers.push(FormerOffer { until: revision, credit });
-                if offers.len() > OFFERS_MAX
+                offers.push(FormerStartingCredit { until: revision, credit });
+                if offers.len() > FORMER_CREDITS_MAX
                     && let [oldest, next, ..] = &mut offers[..]
                 {
                     next.credit = oldest.credit;
@@ -82,8 +82,8 @@ impl KeptCredits {
     /// when the customer's `former` record is replaced or dropped, because those offers apply only to older
     /// records.
     pub(super) fn carry_over(&mut self, id: CustomerId, former: &Customer) {
-        if self.0.values().any(|kept| kept.offered_to(former) > kept.own(id)) {
-            Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.offered_to(former)));
+        if self.0.values().any(|kept| kept.credit_kept_through_plan(former) > kept.own(id)) {
+            Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.credit_kept_through_plan(former)));
         }
     }
 
@@ -92,7 +92,7 @@ impl KeptCredits {
     }
 
     /// The credits that individual customers in `ids` keep.
-    pub(super) fn own_within(&self, ids: &RangeInclusive<CustomerId>) -> OwnCredits {
+    pub(super) fn customer_credits_in(&self, ids: &RangeInclusive<CustomerId>) -> OwnCredits {
         let each = self
             .0
             .iter()
@@ -102,14 +102,14 @@ impl KeptCredits {
 
     /// Replaces the individually kept credits of the customers in `ids`. Call [`Self::set_offers`] first,
     /// which adds the policies.
-    pub(super) fn replace_own(&mut self, ids: &RangeInclusive<CustomerId>, mut own: OwnCredits) {
+    pub(super) fn replace_customer_credits(&mut self, ids: &RangeInclusive<CustomerId>, mut own: OwnCredits) {
         for (policy, kept) in Arc::make_mut(&mut self.0) {
             pieces::replace(&mut kept.customers, ids.clone(), own.remove(policy).unwrap_or_default());
         }
     }
 
     /// A copy with only the plans' former offers, without the credits of individual customers.
-    pub(super) fn without_own(&self) -> Self {
+    pub(super) fn without_customer_credits(&self) -> Self {
         let mut offers = Self::default();
         offers.set_offers(self);
         offers
@@ -131,7 +131,7 @@ impl PolicyCredits {
     }
 
     /// The former starting credit that the customer keeps through its plan, or 0.
-    fn offered_to(&self, customer: &Customer) -> u64 {
+    fn credit_kept_through_plan(&self, customer: &Customer) -> u64 {
         let offers = customer.terms.as_ref().and_then(|terms| self.offers.get(&terms.plan));
         offers
             .into_iter()

@@ -2,7 +2,7 @@
 //! time. A piece holds the data of one range of customer ids.
 
 use super::credits::OwnCredits;
-use super::{Adjustment, Customer, CustomerId, Customers, EntryChange, KeptCredits, SharedMap};
+use super::{Adjustment, Customer, CustomerId, Customers, EntryChange, KeptStartingCredits, SharedMap};
 use crate::bucket::BucketId;
 use serde::{Deserialize, Serialize};
 use std::ops::{Bound, RangeInclusive};
@@ -72,7 +72,7 @@ pub struct Piece {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CustomersHeader {
     revision: u64,
-    offers: KeptCredits,
+    offers: KeptStartingCredits,
 }
 
 impl Customers {
@@ -82,13 +82,13 @@ impl Customers {
         Piece {
             customers: entries(&self.customers, ids.clone()),
             adjustments: entries(&self.adjustments, buckets(&ids)),
-            credits: self.credits.own_within(&ids),
+            credits: self.credits.customer_credits_in(&ids),
         }
     }
 
     #[must_use]
     pub fn header(&self) -> CustomersHeader {
-        CustomersHeader { revision: self.revision, offers: self.credits.without_own() }
+        CustomersHeader { revision: self.revision, offers: self.credits.without_customer_credits() }
     }
 
     /// Takes the header of another `Customers`, as the first step of copying it. The copy is complete once
@@ -103,7 +103,7 @@ impl Customers {
         let ids = cut.ids(piece);
         replace(&mut self.customers, ids.clone(), content.customers);
         replace(&mut self.adjustments, buckets(&ids), content.adjustments);
-        self.credits.replace_own(&ids, content.credits);
+        self.credits.replace_customer_credits(&ids, content.credits);
     }
 
     /// Like [`Self::changes_since`], but returns the newest changes if the journal no longer has them all.

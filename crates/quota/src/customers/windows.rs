@@ -24,7 +24,7 @@ const ENDED_WINDOW_MEMORY: Micros = Micros::seconds(86_400);
 /// One policy's transitional quota windows around a change of a customer's anchor (billing date). They ensure
 /// that no day gets a second quota.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Bridge {
+pub(super) struct AnchorTransition {
     policy: Arc<str>,
     period: Period,
     /// The windows that span the change. The first was running at the change. The last starts where it would
@@ -35,7 +35,7 @@ pub(super) struct Bridge {
     windows: Vec<Window>,
 }
 
-impl Bridge {
+impl AnchorTransition {
     fn end(&self) -> Micros {
         self.windows.last().map_or(Micros::ZERO, |window| window.end)
     }
@@ -61,7 +61,7 @@ impl Customer {
         next.bridges = match next.anchor() == self.anchor() {
             true => self.bridges.iter().filter(|bridge| now < bridge.end() + NOTICE).cloned().collect(),
             false if planted(Bug::AnchorAtOnce) => Vec::new(),
-            false => running.filter_map(|policy| self.bridge_to(&next, policy, now)).collect(),
+            false => running.filter_map(|policy| self.windows_for_new_anchor(&next, policy, now)).collect(),
         };
         next
     }
@@ -75,7 +75,7 @@ impl Customer {
         let next = Self { terms: Some(terms), revision: self.revision, ..Self::unknown(&self.name) };
         let on_calendar =
             policies.filter(|policy| policy.window_period().is_some_and(Period::follows_anchors));
-        let bridges = on_calendar.map(|policy| self.cut_over_to(&next, policy, at)).collect::<Option<_>>()?;
+        let bridges = on_calendar.map(|policy| self.windows_for_restart(&next, policy, at)).collect::<Option<_>>()?;
         Some(Self { bridges, ..next })
     }
 
@@ -83,14 +83,14 @@ impl Customer {
     /// are dropped, because they would leave it without a current window. `None` if there are none to drop.
     #[must_use]
     pub fn set_back(&self, now: Micros) -> Option<Self> {
-        let has_begun = |bridge: &&Bridge| bridge.windows.first().is_some_and(|first| first.start <= now);
-        let bridges: Vec<Bridge> = self.bridges.iter().filter(has_begun).cloned().collect();
+        let has_begun = |bridge: &&AnchorTransition| bridge.windows.first().is_some_and(|first| first.start <= now);
+        let bridges: Vec<AnchorTransition> = self.bridges.iter().filter(has_begun).cloned().collect();
         (bridges.len() < self.bridges.len()).then(|| Self { bridges, ..self.clone() })
     }
 
     /// The time until which a change of anchor affects the customer's windows, if any does.
     #[must_use]
-    pub fn bridged_until(&self) -> Option<Micros> {
+    pub fn anchor_transition_end(&self) -> Option<Micros> {
         self.bridges.iter().map(|bridge| bridge.end() + NOTICE).max()
     }
 
@@ -108,7 +108,7 @@ impl Customer {
     /// The customer's transitional windows under this policy, from its last change of anchor, oldest first.
     pub(super) fn bridged(&self, policy: &Policy) -> impl Iterator<Item = Window> {
         let is_its =
-            |bridge: &&Bridge| bridge.policy == policy.name && Some(bridge.period) == policy.window_period();
+            |bridge: &&AnchorTransition| bridge.policy == policy.name && Some(bridge.period) == policy.window_period();
         self.bridges.iter().find(is_its).into_iter().flat_map(|bridge| &bridge.windows).copied()
     }
 
@@ -141,7 +141,7 @@ impl Customer {
 
     /// The transitional windows for a restart: the current window ends at `at`, and the first window of
     /// `next` begins there.
-    fn cut_over_to(&self, next: &Self, policy: &Policy, at: Micros) -> Option<Bridge> {
+    fn windows_for_restart(&self, next: &Self, policy: &Policy, at: Micros) -> Option<AnchorTransition> {
         let running = self.window_at(policy, at).filter(|running| running.start < at)?;
         let previous = |window: &Window| {
             let previous = self.window_at(policy, window.start - Micros(1))?;
@@ -151,12 +151,12 @@ impl Customer {
         let mut windows: Vec<Window> = ended.take(ENDED_WINDOWS_KEPT).collect();
         windows.reverse();
         windows.push(Window { start: at, end: next.window_at(policy, at)?.end });
-        Some(Bridge { policy: Arc::clone(&policy.name), period: policy.window_period()?, windows })
+        Some(AnchorTransition { policy: Arc::clone(&policy.name), period: policy.window_period()?, windows })
     }
 
     /// The transitional windows from this customer's anchor to that of `next`. No current window is cut
     /// short.
-    fn bridge_to(&self, next: &Self, policy: &Policy, now: Micros) -> Option<Bridge> {
+    fn windows_for_new_anchor(&self, next: &Self, policy: &Policy, now: Micros) -> Option<AnchorTransition> {
         let period = policy.window_period().filter(|period| period.follows_anchors())?;
         let (running, last) = (self.window_at(policy, now - NOTICE)?, self.window_at(policy, now + NOTICE)?);
         let following = self.window_at(policy, last.end)?;
@@ -166,6 +166,6 @@ impl Customer {
         let end = next.window_at(policy, usual_end - Micros(1))?.end;
         let mut windows = vec![running, last, Window { start: last.end, end }];
         windows.dedup();
-        Some(Bridge { policy: Arc::clone(&policy.name), period, windows })
+        Some(AnchorTransition { policy: Arc::clone(&policy.name), period, windows })
     }
 }

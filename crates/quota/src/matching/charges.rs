@@ -177,7 +177,7 @@ impl<'a> Charges<'a> {
                 }
             }
             match &mut common {
-                Some(common) => common.keep_common(&choice),
+                Some(common) => common.keep_common_exemptions(&choice),
                 None => common = Some(choice),
             }
         }
@@ -231,12 +231,12 @@ fn charge_override<'r>(
     };
     let (replaced, staying): (Vec<ChosenRule<'r>>, Vec<ChosenRule<'r>>) =
         rules.iter().copied().partition(|(rule, _)| rule.gives_way);
-    let unreplaced = staying.iter().find(|(rule, _)| rule.role.is_enforced()).map(|(rule, _)| rule.id);
+    let policy_ignoring_override = staying.iter().find(|(rule, _)| rule.role.is_enforced()).map(|(rule, _)| rule.id);
     let mut takers = replaced.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
     let taker = takers.find(|(rule, _)| rule.takes(limit));
     if let Some(chosen) = taker {
         matched.charges.push(resized(chosen));
-    } else if unreplaced.is_none() || !replaced.is_empty() || of_gateway.is_some() {
+    } else if policy_ignoring_override.is_none() || !replaced.is_empty() || of_gateway.is_some() {
         matched.charges.push(regional(replaced.first().copied()));
     }
     let own = |chosen: ChosenRule<'r>| if chosen.0.takes(limit) { resized(chosen) } else { charge(chosen) };
@@ -246,5 +246,5 @@ fn charge_override<'r>(
             && taker.is_none_or(|(taker, _)| taker.id != rule.id)
     };
     matched.replaced.extend(replaced.into_iter().filter(still_counts).map(&charge));
-    matched.unreplaced = matched.unreplaced.or(unreplaced);
+    matched.policy_ignoring_override = matched.policy_ignoring_override.or(policy_ignoring_override);
 }

@@ -32,7 +32,7 @@ struct KeyClauses {
     /// The path patterns again, [normalized](loose_path) to match a normalized path.
     loose: Patterns,
     /// Whether [normalizing](loose_path) changes any path pattern.
-    has_loosened: bool,
+    has_normalized_patterns: bool,
 }
 
 /// An index from value patterns and routes to the clauses that list them.
@@ -75,7 +75,7 @@ impl Clauses {
             of_key.absent.extend((*pattern == Pattern::Absent).then_some(id));
             of_key.exact.add(pattern, id);
             if let Some(loose) = pattern.loosened() {
-                of_key.has_loosened |= loose != *pattern;
+                of_key.has_normalized_patterns |= loose != *pattern;
                 of_key.loose.add(&loose, id);
             }
         }
@@ -93,7 +93,7 @@ impl Clauses {
                 continue;
             };
             clauses.exact.visit(value, |id| exact.push(*id));
-            if let Some(path) = loose_path(value).filter(|path| clauses.has_loosened || path != value) {
+            if let Some(path) = loose_path(value).filter(|path| clauses.has_normalized_patterns || path != value) {
                 clauses.loose.visit(&path, |id| further.push(*id));
             }
         }

@@ -209,10 +209,10 @@ impl TrieNode {
         {
             children.matching(value).try_for_each(|node| node.visit(rest, each))?;
         }
-        if self.may_end_with(entries) { each(&self.rules) } else { ControlFlow::Continue(()) }
+        if self.allows_trailing_entries(entries) { each(&self.rules) } else { ControlFlow::Continue(()) }
     }
 
-    fn may_end_with(&self, entries: &[(&str, &str)]) -> bool {
+    fn allows_trailing_entries(&self, entries: &[(&str, &str)]) -> bool {
         entries.iter().all(|(key, _)| self.further_keys.iter().any(|further| **further == **key))
     }
 }

@@ -140,7 +140,7 @@ pub struct Matched {
     pub replaced: Vec<MatchedCharge>,
     /// The id of a policy that still applies although a descriptor has a limit override, because the policy
     /// does not [allow overrides](crate::policy::Policy::gives_way).
-    pub unreplaced: Option<u32>,
+    pub policy_ignoring_override: Option<u32>,
     /// The prices by which charges were multiplied. A settlement multiplies the true cost likewise.
     pub prices: Vec<MatchedPrice>,
     /// Whether an unmatched descriptor was left out by a policy's `except`, so that the lack of a match is

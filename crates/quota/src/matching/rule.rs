@@ -161,7 +161,7 @@ impl<'r> ChosenRules<'r> {
 
     /// Keeps the exemption and the replacements only if `other`, the choice for another interpretation of the
     /// request, has them too.
-    pub(super) fn keep_common(&mut self, other: &Self) {
+    pub(super) fn keep_common_exemptions(&mut self, other: &Self) {
         self.exempting = other.exempting.and(self.exempting);
         self.replacing.retain(|rule| other.replacing.iter().any(|theirs| theirs.id == rule.id));
         self.is_excepted |= other.is_excepted;
@@ -171,7 +171,7 @@ impl<'r> ChosenRules<'r> {
     /// price.
     #[cold]
     pub(super) fn or(mut self, other: &Self) -> Self {
-        self.keep_common(other);
+        self.keep_common_exemptions(other);
         for &(rule, price) in &other.rules {
             match self.rules.iter_mut().find(|(mine, _)| mine.id == rule.id) {
                 Some((_, mine)) if priced(1, *mine) < priced(1, price) => *mine = price,

@@ -72,7 +72,7 @@ pub fn empty_burst_max(pool: Tokens, cost: Tokens) -> Tokens {
 /// rate. Until then only the reserve's rate refills it. With a smaller tolerance, every occasional tenant of
 /// a large limit would need a lease.
 #[must_use]
-pub fn unleased_lack_max(size: Tokens) -> Tokens {
+pub fn unleased_deficit_max(size: Tokens) -> Tokens {
     size.percent(1)
 }
 
@@ -98,7 +98,7 @@ impl Share {
     /// pending rise of the overdraft takes no tokens away. A share larger than `settled` is returned
     /// unchanged.
     #[must_use]
-    pub fn on_the_way_to(&self, settled: &Self) -> Self {
+    pub fn while_changing_to(&self, settled: &Self) -> Self {
         if self.cap() > settled.cap() {
             return *self;
         }
@@ -116,7 +116,7 @@ impl Share {
     /// so no discount for drift is needed. Leased rate is still discounted, so the reserve's rate is raised
     /// by as much.
     #[must_use]
-    pub fn sole_shape(&self, division: &Division) -> ReserveShape {
+    pub fn single_region_shape(&self, division: &Division) -> ReserveShape {
         let (in_pool, _) = division.pool();
         ReserveShape::refilling(self.rate + in_pool - in_pool.discount(DRIFT_PPM), self.cap())
     }
@@ -162,7 +162,7 @@ impl Division {
 
     /// Raises each region's reserve to at least one token, if the burst has three tokens for each region with
     /// a non-zero weight. `rate` is the fraction of the limit's rate that all reserves together get.
-    pub(super) fn floor_token_bucket(&mut self, rate: Fraction, weights: &[u32]) {
+    pub(super) fn apply_min_bucket_reserves(&mut self, rate: Fraction, weights: &[u32]) {
         let regions = weighted(weights);
         if self.burst < Tokens::whole(regions.saturating_mul(3)) {
             return;
@@ -176,7 +176,7 @@ impl Division {
     /// Gives one token to each region that has a non-zero weight but an empty reserve. It stops when the pool
     /// would have fewer than two tokens per weighted region. So neither a share nor the pool shrinks when the
     /// quota grows, which raising a quota relies on.
-    pub(super) fn floor_quota(&mut self, weights: &[u32], scale: Scale) {
+    pub(super) fn apply_min_quota_reserves(&mut self, weights: &[u32], scale: Scale) {
         let spare = scale.count(self.pool().1).saturating_sub(weighted(weights).saturating_mul(2));
         let empty = self.shares.iter_mut().zip(weights).filter(|(s, w)| **w > 0 && s.burst == Tokens::ZERO);
         for (share, _) in empty.take(usize::try_from(spare).unwrap_or(0)) {

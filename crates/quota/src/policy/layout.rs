@@ -106,7 +106,7 @@ impl Layout {
             _ => false,
         };
         if is_brief && division.pooled && self.reserve == Reserve::default() {
-            division.floor_quota(&self.weights, scale);
+            division.apply_min_quota_reserves(&self.weights, scale);
         }
         Some(division)
     }

@@ -113,7 +113,7 @@ impl WindowLayout {
 
     /// A copy of this layout that makes the whole limit available again, divided among the regions of
     /// `newest`.
-    fn made_whole(&self, newest: &Self) -> Self {
+    fn without_withholding(&self, newest: &Self) -> Self {
         let regions = if self.has_other_regions(newest) { newest } else { self };
         let layout = Layout { weights: regions.layout.weights.clone(), ..self.layout };
         Self::new(layout, self.wait, regions.absent.clone())
@@ -159,7 +159,7 @@ impl Schedule {
     /// The earliest start of a window that can have the policy's newest layout. `None` if all windows have
     /// it.
     #[must_use]
-    pub fn newest_from(&self) -> Option<Micros> {
+    pub fn newest_layout_start(&self) -> Option<Micros> {
         let decided = || self.earlier.last().map(|(before, _)| *before);
         self.proposal.as_ref().map(|proposal| proposal.not_before).or_else(decided)
     }
@@ -167,13 +167,13 @@ impl Schedule {
     /// Whether the window that begins at `start` certainly has the policy's newest layout.
     #[must_use]
     pub fn is_newest(&self, start: Micros) -> bool {
-        self.proposal.is_none() && self.newest_from().is_none_or(|from| from <= start)
+        self.proposal.is_none() && self.newest_layout_start().is_none_or(|from| from <= start)
     }
 
     /// Whether the window that begins at `start` is divided as under the newest layout. Ignores that a
     /// restore of the cluster may have left the window without tokens.
     #[must_use]
-    pub fn is_like_newest(&self, start: Micros) -> bool {
+    pub fn is_divided_like_newest(&self, start: Micros) -> bool {
         WindowLayout { is_exhausted: false, ..self.layout_at(start).clone() }.divides_like(self.newest())
     }
 
@@ -217,7 +217,7 @@ impl Schedule {
         if self.last.divides_like(&next) {
             (self.last, self.proposal) = (next, None);
         } else if *self.newest() != next {
-            let not_before = not_before.max(self.newest_from().unwrap_or_default());
+            let not_before = not_before.max(self.newest_layout_start().unwrap_or_default());
             self.proposal = Some(Proposal { layout: next, version, not_before });
         }
     }
@@ -236,7 +236,7 @@ impl Schedule {
     pub fn decide(&mut self) {
         let Some(Proposal { layout, not_before, .. }) = self.proposal.take() else { return };
         let former = std::mem::replace(&mut self.last, layout);
-        if self.newest_from().is_none_or(|from| from < not_before) {
+        if self.newest_layout_start().is_none_or(|from| from < not_before) {
             self.earlier.push((not_before, former));
         }
         // A change that is rolled back before it begins leaves no trace.
@@ -284,7 +284,7 @@ impl Schedule {
     /// change of regions.
     #[must_use]
     pub fn entitled(&self, limit: &Limit, scale: Scale, start: Micros) -> Option<Division> {
-        Some(self.layout_at(start).made_whole(self.newest()).holdings(limit, scale)?.division)
+        Some(self.layout_at(start).without_withholding(self.newest()).holdings(limit, scale)?.division)
     }
 
     /// Releases the withheld tokens of the windows that have begun by `now`, so that they get their [full
@@ -294,12 +294,12 @@ impl Schedule {
         let at = self.earlier.partition_point(|(before, _)| *before < until);
         if let Some((before, running)) = self.earlier.get(at)
             && *before > until
-            && running.made_whole(&newest) != *running
+            && running.without_withholding(&newest) != *running
         {
             self.earlier.insert(at, (until, running.clone()));
         }
         for (_, layout) in self.earlier.iter_mut().filter(|(before, _)| *before <= until) {
-            *layout = layout.made_whole(&newest);
+            *layout = layout.without_withholding(&newest);
         }
     }
 }

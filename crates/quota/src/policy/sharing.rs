@@ -53,7 +53,7 @@ impl Class {
 
 /// The requests of one tenant in one priority class, which compete with others for a bucket's tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Sharer {
+pub struct TenantInClass {
     pub class: Class,
     /// A hash of the tenant's name, or 0 for all requests that name none.
     pub tenant: u64,
@@ -139,7 +139,7 @@ impl Floor {
     /// exceeds `size - cost`, so a full bucket admits the request.
     #[must_use]
     pub fn tokens(self, size: Tokens, cost: Tokens) -> Tokens {
-        let own = self.fixed.of_tokens(size) + self.for_tenants().of_tokens(size);
+        let own = self.fixed.of_tokens(size) + self.fairness_fraction().of_tokens(size);
         let from =
             if self.threshold <= size { self.threshold } else { THRESHOLD_IF_UNREACHABLE.of_tokens(size) };
         // Compress the floors into the space above the threshold, so that they keep their order and do not
@@ -158,7 +158,7 @@ impl Floor {
 
     /// The part of the floor that is left for tenants with less recent use.
     #[must_use]
-    pub fn for_tenants(self) -> Fraction {
+    pub fn fairness_fraction(self) -> Fraction {
         u32::try_from(self.recent).map_or(self.room, Fraction).min(self.room)
     }
 

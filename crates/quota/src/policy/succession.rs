@@ -48,7 +48,7 @@ impl Policy {
 
     /// The policy's path of descriptors in a gateway's configuration. `None` unless it is a fixed-window
     /// quota whose buckets are not shared between values and all have the same size.
-    fn plain_path(&self) -> Option<&[GatewayLevel]> {
+    fn per_value_gateway_path(&self) -> Option<&[GatewayLevel]> {
         let is_shared = self.matches.iter().any(|m| m.value.shared_as().is_some());
         let is_plain = self.period().is_some() && !is_shared && !self.is_sized();
         self.gateway.as_ref().filter(|_| is_plain).map(|rule| &rule.path[..])
@@ -61,17 +61,17 @@ impl Policy {
 /// For an existing policy name, `known` returns its [`Policy::counted_as`]. For a new name it returns `None`.
 pub fn share_counts(policies: &mut [Policy], known: impl Fn(&str) -> Option<Option<Arc<str>>>) {
     let mut rules: Vec<&mut Policy> =
-        policies.iter_mut().filter(|policy| policy.plain_path().is_some()).collect();
-    rules.sort_by_cached_key(|policy| policy.plain_path().map(specificity));
+        policies.iter_mut().filter(|policy| policy.per_value_gateway_path().is_some()).collect();
+    rules.sort_by_cached_key(|policy| policy.per_value_gateway_path().map(specificity));
     // The rules so far that match several values, by their keys.
     let mut wide = BTreeMap::<_, Vec<&Policy>>::new();
     for policy in rules {
-        let path = policy.plain_path().unwrap_or_default();
+        let path = policy.per_value_gateway_path().unwrap_or_default();
         let keys: Vec<Arc<str>> = path.iter().map(|level| Arc::clone(&level.key)).collect();
         let alike = wide.entry((Arc::clone(&policy.domain), keys)).or_default();
         let is_wider = |other: &&&Policy| {
             other.period() == policy.period()
-                && other.plain_path().unwrap_or_default().iter().zip(path).all(covers)
+                && other.per_value_gateway_path().unwrap_or_default().iter().zip(path).all(covers)
         };
         let is_wide = specificity(path).iter().any(|rank| *rank < EXACT);
         let inherited = || alike.iter().rev().find(is_wider).map(|wider| Arc::clone(wider.counting_name()));

@@ -86,7 +86,7 @@ impl Dialect {
         let explanation = verdict.explanation.as_ref().filter(|_| !options.shadow_mode);
         // If an outage caused the verdict, name it in a header, unless Quorate's own headers are sent and
         // already do.
-        let fault = verdict.fault().filter(|_| !options.shadow_mode && !options.own_headers);
+        let fault = verdict.fault().filter(|_| !options.shadow_mode && !options.uses_region_file_headers);
         let reason = fault.map(|fault| header((Header::Reason.name().into(), fault.into())));
         Ok(RateLimitResponse {
             overall_code: code(verdict.allowed || options.shadow_mode),

@@ -94,8 +94,8 @@ pub async fn leases_last_as_long_as_the_liveness(store: &AnyStore, session: Sess
     pass_deadline(store, last).await;
     for (first, incarnation, until, left) in [(3, 3, last, 16), (3, 4, now + HOUR, 15), (5, 5, now + HOUR, 9)]
     {
-        let keeps_since = Some(Incarnation::numbered(first));
-        let liveness = live(incarnation, until).map(|live| Liveness { keeps_since, ..live });
+        let first_kept_incarnation = Some(Incarnation::numbered(first));
+        let liveness = live(incarnation, until).map(|live| Liveness { first_kept_incarnation, ..live });
         whole(store).await.renew(session, liveness).await.unwrap();
         expect_all(store, &kept, 1, (true, left), "a kept part lasts as long as its run").await;
     }

@@ -6,7 +6,7 @@
 use super::{RECORD_ERROR_MAX, RatePlanner};
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::lease_times::{UNEVEN_FOR, UNEVEN_PERCENT};
+use quorate_quota::lease_times::{LEASE_IMBALANCE_TIME_MAX, LEASE_IMBALANCE_PERCENT};
 
 /// A lease that is fuller or emptier than the rest of the bucket is left alone if its own refill covers the
 /// difference within this time.
@@ -26,9 +26,9 @@ impl RatePlanner<'_> {
         self.balanced_lease().map(|_| self.quiet_at())
     }
 
-    /// When the bucket will have had no caller and no lease request for [`UNEVEN_FOR`].
+    /// When the bucket will have had no caller and no lease request for [`LEASE_IMBALANCE_TIME_MAX`].
     pub(super) fn quiet_at(&self) -> Micros {
-        self.input.last_demand.max(self.input.exchange.requested_at()) + UNEVEN_FOR
+        self.input.last_demand.max(self.input.exchange.requested_at()) + LEASE_IMBALANCE_TIME_MAX
     }
 
     /// The burst and level to keep, so that the lease is as full as the rest of the bucket. `None` if it is
@@ -49,10 +49,10 @@ impl RatePlanner<'_> {
         let all = self.burst + view.free_burst + view.held_elsewhere.1;
         let all_tokens = (self.spare_tokens() + view.free_tokens + view.spare_elsewhere).min(all);
         let (even, empty) = (all_tokens.mul_div(self.burst.0, all.0), self.burst - self.spare_tokens());
-        let (low, high) = UNEVEN_PERCENT;
+        let (low, high) = LEASE_IMBALANCE_PERCENT;
         let least = input.largest_cost.min(all.percent(high)).max(all.percent(low)).max(RECORD_ERROR_MAX);
         // What the reserve's rate has added to an idle lease makes up for the refill that it will lose.
-        let extra = state.share.rate.during(state.now + UNEVEN_FOR - self.quiet_at());
+        let extra = state.share.rate.during(state.now + LEASE_IMBALANCE_TIME_MAX - self.quiet_at());
         if (self.spare_tokens() - extra - even).max(even - self.spare_tokens())
             <= least.max(self.rate.during(IMBALANCE_REFILLED_WITHIN))
         {

@@ -14,7 +14,7 @@ use crate::borrower::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::TargetStock;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
-use quorate_quota::policy::unleased_lack_max;
+use quorate_quota::policy::unleased_deficit_max;
 
 /// A busy region asks for enough tokens to serve its demand for this long.
 const STOCK_FOR: Micros = Micros::seconds(2);
@@ -55,7 +55,7 @@ impl RatePlanner<'_> {
     /// rate.
     fn unleased_level(&self) -> Tokens {
         let reserve = self.input.state.share.burst;
-        reserve - unleased_lack_max(reserve + self.view.whole.1)
+        reserve - unleased_deficit_max(reserve + self.view.whole.1)
     }
 
     fn keep_all_without_demand(&self) -> LeasePlan {

@@ -14,7 +14,7 @@ use quorate_pool::{ClassSample, DemandMixPart, ShareSample, Unleased};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::TokenBucket;
-use quorate_quota::policy::{Fraction, Sharer, Sharing, YIELDS_MAX};
+use quorate_quota::policy::{Fraction, TenantInClass, Sharing, YIELDS_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -48,7 +48,7 @@ struct SharedBucketState {
     /// The smallest floor of any request that did not fit since the last sample or report.
     kept_back: Option<Tokens>,
     /// On a replica: the counts for its next report.
-    unreported: BTreeMap<Sharer, RequestCosts>,
+    unreported: BTreeMap<TenantInClass, RequestCosts>,
     /// Whether a request has come since the tenants were last ranked.
     is_unranked: bool,
     /// On a member: the last computed breakdown of demand by tenant, the totals, and when they were computed.
@@ -70,7 +70,7 @@ pub struct LastKnownParts {
 pub struct ShareReport {
     pub policy: u32,
     pub bucket: BucketId,
-    tenants: Vec<(Sharer, Arc<str>, RequestCosts)>,
+    tenants: Vec<(TenantInClass, Arc<str>, RequestCosts)>,
     kept_back: Option<Tokens>,
 }
 
@@ -115,7 +115,7 @@ impl SharedBucket {
 
     /// Counts `tokens` as taken, or takes them back if they are negative. Returns the tenant's recent use
     /// before this call, in all daemons and regions.
-    pub(crate) fn take(&self, (sharer, name): (Sharer, &Arc<str>), tokens: Tokens) -> Tokens {
+    pub(crate) fn take(&self, (sharer, name): (TenantInClass, &Arc<str>), tokens: Tokens) -> Tokens {
         self.update(|state, now| state.tenants.take((sharer, name), tokens, now))
     }
 
@@ -123,7 +123,7 @@ impl SharedBucket {
     /// which this tenant is denied during an overload.
     pub(crate) fn take_with_threshold(
         &self,
-        (sharer, name): (Sharer, &Arc<str>),
+        (sharer, name): (TenantInClass, &Arc<str>),
         tokens: Tokens,
     ) -> (Tokens, Tokens) {
         self.update(|state, now| {
@@ -135,7 +135,7 @@ impl SharedBucket {
     /// this is the first request since [`Self::rank`].
     pub(crate) fn count(
         &self,
-        (sharer, name): (Sharer, &Arc<str>),
+        (sharer, name): (TenantInClass, &Arc<str>),
         counts: RequestCosts,
         is_replica: bool,
     ) -> bool {
@@ -191,7 +191,7 @@ impl SharedBucket {
     }
 
     /// On a member: records, for some tenants, the fraction of their demand that is in this region.
-    pub fn set_parts_here(&self, parts: Vec<(Sharer, Fraction)>) {
+    pub fn set_parts_here(&self, parts: Vec<(TenantInClass, Fraction)>) {
         lock(&self.state).tenants.set_parts_here(parts);
     }
 
@@ -236,7 +236,7 @@ impl Drop for SharedBucket {
 }
 
 impl SharedBucketState {
-    fn add(&mut self, (sharer, name): (Sharer, &Arc<str>), counts: RequestCosts, is_here: bool, now: Micros) {
+    fn add(&mut self, (sharer, name): (TenantInClass, &Arc<str>), counts: RequestCosts, is_here: bool, now: Micros) {
         self.tenants.count((sharer, name), counts, is_here, now);
         if counts.largest.is_positive() {
             let rank = usize::from(sharer.class.0).min(YIELDS_MAX);

@@ -11,7 +11,7 @@
 use super::overload::{Overloads, TenantDemand};
 use quorate_pool::{DemandMixPart, Tenants};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::policy::{Class, Fraction, Sharer};
+use quorate_quota::policy::{Class, Fraction, TenantInClass};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub struct RequestCosts {
 /// What tenants have lately asked for in all daemons and regions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Totals {
-    busiest: BTreeMap<Sharer, Tokens>,
+    busiest: BTreeMap<TenantInClass, Tokens>,
     /// The demand of all other tenants together, in this region.
     rest: Tokens,
     /// The overloaded classes. Messages carry this separately, after the fields that earlier releases read.
@@ -73,14 +73,14 @@ pub struct TenantRates {
 
 #[derive(Debug)]
 pub(super) struct TenantTable {
-    all: BTreeMap<Sharer, TenantCounts>,
+    all: BTreeMap<TenantInClass, TenantCounts>,
     /// The half-lives of use and of demand.
     half_lives: (Micros, Micros),
     /// The spread (total demand divided by the demand in this daemon) of the tenants that [`Totals`] does not
     /// name.
     usual_spread: f64,
     /// For some tenants: the fraction of their demand that is in this region.
-    parts_here: BTreeMap<Sharer, Fraction>,
+    parts_here: BTreeMap<TenantInClass, Fraction>,
     /// The overloaded classes, and the time until which that holds. It expires because only requests renew
     /// it.
     overloads: (Overloads, Micros),
@@ -134,12 +134,12 @@ impl TenantTable {
         self.all.len()
     }
 
-    pub(super) fn name(&self, sharer: Sharer) -> Arc<str> {
+    pub(super) fn name(&self, sharer: TenantInClass) -> Arc<str> {
         self.all.get(&sharer).map(|tenant| Arc::clone(&tenant.name)).unwrap_or_default()
     }
 
     /// The tenant, with its counts as of `now`.
-    fn current(&mut self, (sharer, name): (Sharer, &Arc<str>), now: Micros) -> &mut TenantCounts {
+    fn current(&mut self, (sharer, name): (TenantInClass, &Arc<str>), now: Micros) -> &mut TenantCounts {
         let new = || TenantCounts { name: Arc::clone(name), at: now, ..TenantCounts::default() };
         let tenant = self.all.entry(sharer).or_insert_with(new);
         let age = now - std::mem::replace(&mut tenant.at, now);
@@ -153,7 +153,7 @@ impl TenantTable {
 
     /// Adds `tokens` to the tenant's use, and returns its earlier use in all daemons and regions. See
     /// [`SharedBucket::take`](super::SharedBucket::take).
-    pub(super) fn take(&mut self, named_sharer: (Sharer, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
+    pub(super) fn take(&mut self, named_sharer: (TenantInClass, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
         let usual_spread = self.usual_spread;
         let tenant = self.current(named_sharer, now);
         let recent_use = tenant.taken_here * tenant.spread.unwrap_or(usual_spread);
@@ -163,7 +163,7 @@ impl TenantTable {
 
     pub(super) fn count(
         &mut self,
-        named_sharer: (Sharer, &Arc<str>),
+        named_sharer: (TenantInClass, &Arc<str>),
         counts: RequestCosts,
         is_here: bool,
         now: Micros,
@@ -186,7 +186,7 @@ impl TenantTable {
 
     /// The bucket level below which this tenant is denied during an overload: see
     /// [`Overloads::threshold_for`]. Call this just after [`Self::take`].
-    pub(super) fn threshold_for(&self, sharer: Sharer, now: Micros) -> Tokens {
+    pub(super) fn threshold_for(&self, sharer: TenantInClass, now: Micros) -> Tokens {
         self.overloads(now).map_or(Tokens::ZERO, |of| of.threshold_for(sharer.class, self.asked(sharer)))
     }
 
@@ -195,13 +195,13 @@ impl TenantTable {
     }
 
     /// What a tenant has lately asked for in all daemons and regions.
-    fn asked(&self, sharer: Sharer) -> f64 {
+    fn asked(&self, sharer: TenantInClass) -> f64 {
         self.all.get(&sharer).map_or(0.0, |of| of.asked_here * of.spread.unwrap_or(self.usual_spread))
     }
 
     /// All tenants with what they ask for, the most first.
-    fn ranked(&self, now: Micros) -> Vec<(Sharer, f64)> {
-        let asked = |(sharer, of): (&Sharer, &TenantCounts)| {
+    fn ranked(&self, now: Micros) -> Vec<(TenantInClass, f64)> {
+        let asked = |(sharer, of): (&TenantInClass, &TenantCounts)| {
             (*sharer, of.asked * decay_factor(now - of.at, self.half_lives.1))
         };
         let mut all = Vec::from_iter(self.all.iter().map(asked));
@@ -223,19 +223,19 @@ impl TenantTable {
         }
     }
 
-    pub(super) fn set_parts_here(&mut self, parts: Vec<(Sharer, Fraction)>) {
+    pub(super) fn set_parts_here(&mut self, parts: Vec<(TenantInClass, Fraction)>) {
         self.parts_here = parts.into_iter().collect();
     }
 
     pub(super) fn totals(&self, now: Micros) -> Totals {
         let ranked = self.ranked(now);
         let (busiest, rest) = ranked.split_at(ranked.len().min(TOTALS_MAX));
-        let everywhere = |&(sharer, asked): &(Sharer, f64)| {
+        let everywhere = |&(sharer, asked): &(TenantInClass, f64)| {
             let here = self.parts_here.get(&sharer).unwrap_or(&Fraction::ALL);
             (sharer, Tokens(asked as i64).mul_div(Fraction::ALL.0.into(), here.0.into()))
         };
         let rest = Tokens(rest.iter().map(|(_, asked)| asked).sum::<f64>() as i64);
-        let demand_of = |(sharer, of): (&Sharer, &TenantCounts)| {
+        let demand_of = |(sharer, of): (&TenantInClass, &TenantCounts)| {
             let (left, largest) =
                 (decay_factor(now - of.at, self.half_lives.1), of.largest(self.lifetime(), now));
             let (asked, admitted) = (of.asked * left, of.admitted * left);
@@ -263,7 +263,7 @@ impl TenantTable {
     /// same.
     pub(super) fn parts(&self, now: Micros) -> Vec<DemandMixPart> {
         let mut classes = BTreeMap::<Class, Vec<(u64, f64)>>::new();
-        for (Sharer { class, tenant }, asked) in
+        for (TenantInClass { class, tenant }, asked) in
             self.ranked(now).into_iter().filter(|(_, asked)| *asked >= 1.0)
         {
             classes.entry(class).or_default().push((tenant, asked));
@@ -293,7 +293,7 @@ impl TenantTable {
 
     pub(super) fn rates(&self, now: Micros) -> Vec<TenantRates> {
         let per_second = std::f64::consts::LN_2 / self.half_lives.1.to_duration().as_secs_f64();
-        let rates = |(sharer, tenant): (&Sharer, &TenantCounts)| {
+        let rates = |(sharer, tenant): (&TenantInClass, &TenantCounts)| {
             let factor = decay_factor(now - tenant.at, self.half_lives.1) * per_second;
             let [asked, admitted, yielded] =
                 [tenant.asked, tenant.admitted, tenant.yielded].map(|count| Rate((count * factor) as i64));
@@ -309,8 +309,8 @@ mod tests {
 
     const NOW: Micros = Micros::seconds(100);
 
-    fn sharer(tenant: u64) -> Sharer {
-        Sharer { class: Class::LIVE, tenant }
+    fn sharer(tenant: u64) -> TenantInClass {
+        TenantInClass { class: Class::LIVE, tenant }
     }
 
     fn ask(table: &mut TenantTable, tenant: u64, tokens: i64, is_here: bool) {

@@ -87,7 +87,7 @@ fn half_kept() -> Bucket {
 }
 
 fn run(first: u64, incarnation: u64, until: i64) -> Option<Liveness> {
-    Some(Liveness { keeps_since: Some(Incarnation::numbered(first)), ..live(incarnation, until)? })
+    Some(Liveness { first_kept_incarnation: Some(Incarnation::numbered(first)), ..live(incarnation, until)? })
 }
 
 #[test]

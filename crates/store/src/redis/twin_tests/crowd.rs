@@ -281,7 +281,7 @@ impl<'a> Crowd<'a> {
         self.liveness = Liveness {
             incarnation: if has_lapsed { incarnation.next() } else { incarnation },
             until: self.now() + LIVENESS,
-            keeps_since: Some(Incarnation::numbered(1)),
+            first_kept_incarnation: Some(Incarnation::numbered(1)),
         };
         let checkpoint = ClockCheckpoint::new(MachineClocks::read(), self.time_range(), Micros::ZERO);
         let call = self.redis.keys.renew((self.time_range(), checkpoint), Some(self.liveness));

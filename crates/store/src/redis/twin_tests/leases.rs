@@ -39,8 +39,8 @@ impl Trace<'_> {
             _ => self.rng.random_range(0..60_000_000),
         };
         let (incarnation, first) = (self.incarnation(), self.any_incarnation());
-        let keeps_since = self.rng.random_bool(0.8).then_some(first);
-        let liveness = Liveness { incarnation, until: Micros(self.now + lasts), keeps_since };
+        let first_kept_incarnation = self.rng.random_bool(0.8).then_some(first);
+        let liveness = Liveness { incarnation, until: Micros(self.now + lasts), first_kept_incarnation };
         let liveness = self.rng.random_bool(0.9).then_some(liveness);
         let checkpoint = ClockCheckpoint::new(MachineClocks::read(), time_range, Micros::ZERO);
         let call = self.keys.renew((time_range, checkpoint), liveness);

@@ -46,7 +46,7 @@ impl BucketModel {
     pub(super) fn put(&mut self, id: BucketId, changed: bool, after: Bucket) {
         // A sliding limit's reserve is not stored.
         let written = |b: &Bucket| {
-            let shape = if b.shape().slide().is_some() { b.shape().of_lease_alone() } else { b.shape() };
+            let shape = if b.shape().slide().is_some() { b.shape().lease_only_shape() } else { b.shape() };
             let moves = shape.refills().then_some((shape.moves.count, shape.moves.pool));
             (shape.refill, shape.cap, b.held_overdraft().map(|held| (held, shape.overdraft)), moves)
         };
@@ -165,7 +165,7 @@ impl CountModel {
         when: ClockInterval,
     ) -> (CountState, Allowance) {
         let count = self.stored.get(&id).cloned().unwrap_or_else(|| CountState::new(CountKind::Permits));
-        (count, allowance.in_dataset(dataset_origin, when.now))
+        (count, allowance.allowing_for_data_loss(dataset_origin, when.now))
     }
 
     /// Checks a request's charges on counted limits. The caller commits them once the verdict is known.
@@ -180,7 +180,7 @@ impl CountModel {
         let advanced = charged.iter().map(|(id, kind, allowance)| {
             let mut count = self.stored.get(id).cloned().unwrap_or_else(|| CountState::new(*kind));
             count.advance(allowance.span, when.now);
-            (count, allowance.in_dataset(dataset_origin, when.now).with_leased(leased_permits(*id)))
+            (count, allowance.allowing_for_data_loss(dataset_origin, when.now).with_leased(leased_permits(*id)))
         });
         let advanced: Vec<_> = advanced.collect();
         let checked = counted::check(&advanced, &charges, when);

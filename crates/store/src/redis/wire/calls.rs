@@ -254,8 +254,8 @@ impl SessionKeys {
         liveness: Option<Liveness>,
     ) -> ScriptCall {
         let liveness = liveness.map(|live| {
-            let keeps_since = live.keeps_since.map_or(0, |first| first.number().into());
-            doubles(&[live.incarnation.number().into(), live.until.0, keeps_since])
+            let first_kept_incarnation = live.first_kept_incarnation.map_or(0, |first| first.number().into());
+            doubles(&[live.incarnation.number().into(), live.until.0, first_kept_incarnation])
         });
         let mut call = self.call_on_keys(time_range, Vec::new(), liveness.unwrap_or_default().into());
         call.args.extend([doubles(&[META_TTL.0]), checkpoint.encode().into()]);
