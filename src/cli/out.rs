@@ -3,7 +3,7 @@
 //! A reader may close the pipe early, as in `quorate status | head -1`. `println!` then panics; these
 //! functions ignore it and leave the exit code unchanged.
 
-use quorate_logging::text::misleads;
+use quorate_logging::text::is_deceptive_char;
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, IsTerminal as _, Write};
 
@@ -49,7 +49,7 @@ pub fn write(text: Arguments<'_>) {
 
 /// Escapes the characters that a terminal would act on or hide. It uses JSON's escapes, so JSON stays valid.
 pub fn for_terminal(text: &str) -> String {
-    let shown = |c: char| match misleads(c) && !matches!(c, '\n' | '\t') {
+    let shown = |c: char| match is_deceptive_char(c) && !matches!(c, '\n' | '\t') {
         true => format!("\\u{:04x}", u32::from(c)),
         false => c.to_string(),
     };

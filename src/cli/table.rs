@@ -1,6 +1,6 @@
 //! Aligned columns for a terminal.
 
-use quorate_logging::text::misleads;
+use quorate_logging::text::is_deceptive_char;
 
 /// Formats a table, padding each column to its widest cell. Cells are escaped, so that text from a caller
 /// cannot move the cursor or reverse the line.
@@ -20,5 +20,5 @@ pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String
 /// Escapes the characters that a terminal would act on or hide, so that names which differ only in such
 /// characters look different.
 pub fn escaped(text: &str) -> String {
-    text.chars().map(|c| if misleads(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+    text.chars().map(|c| if is_deceptive_char(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
 }

@@ -14,7 +14,7 @@ use quorate_quota::policy::{Division, RegionName};
 use quorate_raft::RaftRole;
 use quorate_store::RegionStore as _;
 use quorate_telemetry::Metrics;
-use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyOf, PolicyPart, RegionLabel};
+use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyDimensionLabels, PolicyHolderLabels, RegionLabel};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +137,7 @@ impl PoolWalk {
             tokio::task::yield_now().await;
         }
         let age = (clock::now() - self.previous_began).or_zero();
-        daemon.core().metrics().pool.walk_age.set(age.to_duration().as_secs_f64());
+        daemon.core().metrics().pool.scan_age.set(age.to_duration().as_secs_f64());
     }
 
     /// Scans the next batch. After the last one, publishes the sums and returns true.
@@ -215,7 +215,7 @@ fn publish(sums: &BTreeMap<u32, PolicySums>, pool: &Pool, active: &ActivePolicie
         // The regions' reserves count as committed even for a bucket without a ledger.
         let whole = policy.policy.scale.shown(division.burst + division.overshoot());
         let at_least = ratios(balance.reserved, (division.rate, whole));
-        let of = |of| PolicyOf { policy: policy.policy.name.to_string(), of };
+        let of = |of| PolicyDimensionLabels { policy: policy.policy.name.to_string(), of };
         committed.push((of("rate"), sums.committed.0.max(at_least.0)));
         committed.push((of("burst"), sums.committed.1.max(at_least.1)));
         frozen.push((label(policy), f64::from(sums.frozen)));
@@ -223,8 +223,8 @@ fn publish(sums: &BTreeMap<u32, PolicySums>, pool: &Pool, active: &ActivePolicie
         level.push((label(policy), sums.level));
         for (part, holder, (rate, burst)) in parts(sums, policy, division, pool.regions()) {
             let policy = policy.policy.name.to_string();
-            bursts.push((PolicyPart { policy: policy.clone(), part, holder: holder.clone() }, burst));
-            rates.push((PolicyPart { policy, part, holder }, rate));
+            bursts.push((PolicyHolderLabels { policy: policy.clone(), part, holder: holder.clone() }, burst));
+            rates.push((PolicyHolderLabels { policy, part, holder }, rate));
         }
     }
     let shown = &metrics.pool;

@@ -291,7 +291,7 @@ impl InstallationGuard {
                 "`store.redis.replace_installation` lets this installation start without the customers and usage of another"
             ),
             RedisUseBasis::Reclaimed => {
-                parts.core().metrics().redis_contested.set(clock::wall().ceil_seconds());
+                parts.core().metrics().redis_retaken_at.set(clock::wall().ceil_seconds());
                 quorate_logging::warn!(owner, "this installation takes its Redis back from another")
             }
         }

@@ -36,7 +36,7 @@ pub fn restore_and_keep_saving(
     let mut saved = found.filter(|found| boot.is_some() && found.boot == boot).map(|found| found.clock);
     match saved {
         Some(state) => steady.resume(state),
-        None => steady.note_set_backs(set_backs),
+        None => steady.reset_if_time_was_set_back(set_backs),
     }
     async move {
         loop {

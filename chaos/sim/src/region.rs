@@ -447,7 +447,7 @@ impl Region {
     /// The buckets whose books the member has mended since it started.
     #[must_use]
     pub fn mended_buckets(&self) -> u64 {
-        self.daemon().map_or(0, |daemon| daemon.core.metrics().books_mended.get())
+        self.daemon().map_or(0, |daemon| daemon.core.metrics().balances_corrected.get())
     }
 
     pub(super) fn daemon(&self) -> Option<Daemon> {

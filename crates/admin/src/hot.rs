@@ -15,7 +15,7 @@ use quorate_quota::amount::{Level, Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_server::state::DenialReport;
 use quorate_telemetry::Metrics;
-use quorate_telemetry::metrics::{BucketLabel, BucketResult, InvariantCheck};
+use quorate_telemetry::metrics::{BucketLabel, BucketResultLabels, InvariantCheck};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -156,7 +156,7 @@ impl Ranking {
             let denied = if policy.policy.shadow { DenialReport::WOULD_DENY } else { "denied" };
             for (result, count) in [("admitted", ranked.admitted), (denied, ranked.denied)] {
                 let BucketLabel { policy, bucket } = label.clone();
-                counts.push((BucketResult { policy, bucket, result }, count.0 as f64 / 1e6));
+                counts.push((BucketResultLabels { policy, bucket, result }, count.0 as f64 / 1e6));
             }
             refunds.push((label.clone(), ranked.refunded.0 as f64 / 1e6));
             let bound = ranked.bound.update(policy, &active.customers.customer_map, *bucket, now);
@@ -172,7 +172,7 @@ impl Ranking {
             bounds.extend(bound.map(|bound| (label, bound + repaid.unwrap_or_default())));
         }
         // Set the bounds first, so that a scrape never sees admissions without the bound that allows them.
-        metrics.hot_bounds.set(bounds);
+        metrics.hot_bucket_bounds.set(bounds);
         metrics.hot_refunds.set(refunds);
         metrics.hot_buckets.set(counts);
     }

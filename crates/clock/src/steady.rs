@@ -23,7 +23,7 @@ use std::time::Duration;
 const STEP_MIN: Micros = Micros::seconds(1);
 /// Until this long after the boot, a forward step counts as the machine's first time synchronization, and is
 /// followed at once.
-const JUST_BOOTED: Micros = Micros::seconds(120);
+const BOOT_SYNC_PERIOD: Micros = Micros::seconds(120);
 
 /// A wall clock that follows a step of the system's wall clock only once the step has lasted for `hold`. The
 /// default has no hold, and so always shows the system's wall clock.
@@ -85,7 +85,7 @@ impl SteadyState {
         let (step, seconds) = (shown - self.offset, (shown - self.offset).0 / MICROS_PER_SECOND);
         let is_sure = is_near(shown, self.offset)
             || cluster.is_some_and(|cluster| is_near(cluster, shown))
-            || now < JUST_BOOTED && step.is_positive();
+            || now < BOOT_SYNC_PERIOD && step.is_positive();
         let known = self.held.filter(|held| is_near(held.offset, shown));
         let since = known.map_or(now, |held| held.since);
         let next = match cluster.filter(|cluster| shown < *cluster && !step.is_positive()) {
@@ -127,7 +127,7 @@ impl SteadyClock {
 
     /// Whether this clock ever ignores a step of the wall clock. False if the hold is zero.
     #[must_use]
-    pub fn holds_steps(&self) -> bool {
+    pub fn delays_clock_steps(&self) -> bool {
         self.hold.is_positive()
     }
 
@@ -135,7 +135,7 @@ impl SteadyClock {
     #[must_use]
     pub fn at(&self, now: Micros, shown: Micros) -> Micros {
         let steady = now + Micros(self.offset.load(Ordering::Relaxed));
-        if self.holds_steps() && !is_near(shown, steady) { steady } else { shown }
+        if self.delays_clock_steps() && !is_near(shown, steady) { steady } else { shown }
     }
 
     /// The steady time now, from this machine's clocks.
@@ -147,13 +147,13 @@ impl SteadyClock {
     /// Like `read`, but independent of other regions: while the steady time is only a copy of cluster time,
     /// returns the system's wall clock instead.
     #[must_use]
-    pub fn read_own(&self) -> Micros {
+    pub fn read_without_cluster_time(&self) -> Micros {
         if self.state().is_borrowed { super::wall() } else { self.read() }
     }
 
     /// Checks whether the wall clock has stepped, and returns the steady time. Call this about once a second.
     pub fn watch(&self, now: Micros, shown: Micros, cluster_time: Option<Micros>) -> Micros {
-        if self.holds_steps() {
+        if self.delays_clock_steps() {
             let mut state = self.lock();
             state.follow(self.hold, now, shown - now, cluster_time.map(|time| time - now));
             self.offset.store(state.offset.0, Ordering::Relaxed);
@@ -163,7 +163,7 @@ impl SteadyClock {
 
     /// Resets this clock to the system's wall clock if an operator has set cluster time back since the last
     /// call. `set_backs` counts how often that has happened.
-    pub fn note_set_backs(&self, set_backs: u64) {
+    pub fn reset_if_time_was_set_back(&self, set_backs: u64) {
         if self.state().set_backs != set_backs {
             let at = super::now();
             self.resume(SteadyState { offset: super::wall() - at, at, set_backs, ..SteadyState::default() });

@@ -64,7 +64,7 @@ impl ClockReports {
         // While the log is still being replayed, the local pool may lack a set-back of cluster time that this
         // daemon already knows of.
         if self.confirmed || set_backs > steady.state().set_backs() {
-            steady.note_set_backs(set_backs);
+            steady.reset_if_time_was_set_back(set_backs);
         }
         let known = cluster_time.filter(|_| set_backs == steady.state().set_backs());
         let mono = clock::now();
@@ -90,7 +90,7 @@ impl ClockReports {
             self.readings.pop_front();
         }
         let report = ClockReport { region: me, wall_clock: wall };
-        let is_steady = set_backs > 0 || steady.holds_steps() && level >= LEVEL_EXACT_SINGLE_REGION;
+        let is_steady = set_backs > 0 || steady.delays_clock_steps() && level >= LEVEL_EXACT_SINGLE_REGION;
         Some(Op::ReportClock { report, set_backs: is_steady.then_some(set_backs) })
     }
 }

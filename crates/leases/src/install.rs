@@ -15,7 +15,7 @@ use quorate_region::Region;
 use quorate_region::pace::{RETRY_INTERVAL, RETRY_STORE, ROUND_MAX, STORE_BATCH_MAX};
 use quorate_store::RegionStore;
 use quorate_telemetry::trace;
-use quorate_telemetry::trace::CAUSES_MAX;
+use quorate_telemetry::trace::LINKED_SPANS_MAX;
 use quorate_telemetry::trace_span;
 use std::collections::BTreeSet;
 use tracing::Span;
@@ -137,7 +137,7 @@ fn install_spans(borrowed: &mut Borrowed, updates: &[(BucketId, LeaseUpdate)]) -
     let mut spans = Vec::new();
     for (bucket, update) in updates {
         let cause = borrowed.get_mut(bucket).and_then(|tracked| tracked.replace_cause(None));
-        if let Some(cause) = cause.filter(|_| spans.len() < CAUSES_MAX) {
+        if let Some(cause) = cause.filter(|_| spans.len() < LINKED_SPANS_MAX) {
             let (seq, granted) = (update.lease.seq, update.lease.granted.0);
             let span = || trace_span!("install lease", "otel.kind" = "client", %bucket, seq, granted);
             spans.push(trace::caused_by(&cause, span));

@@ -24,7 +24,7 @@ use quorate_region::Region;
 use quorate_region::pace::{PROPOSE_WITHIN, RETRY_INTERVAL, RETRY_STORE};
 use quorate_store::{KeptLease, Prepare, Prepared, RegionStore, StoreError};
 use quorate_telemetry::trace;
-use quorate_telemetry::trace::CAUSES_MAX;
+use quorate_telemetry::trace::LINKED_SPANS_MAX;
 use quorate_telemetry::trace_span;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::task::JoinSet;
@@ -267,17 +267,17 @@ fn proposal_span(borrowed: &mut Borrowed, preparing: &[PreparingBucket]) -> Span
     for PreparingBucket { bucket, .. } in preparing {
         let Some(tracked) = borrowed.get_mut(bucket) else { continue };
         tracked.replace_cause(None);
-        if let Some(cause) = tracked.demand.take_cause().filter(|_| causes.len() < CAUSES_MAX) {
+        if let Some(cause) = tracked.demand.take_cause().filter(|_| causes.len() < LINKED_SPANS_MAX) {
             causes.push(cause);
             traced.push(*bucket);
         }
     }
-    let span = trace::caused_by_all(&causes, || {
+    let span = trace::child_of_batch(&causes, || {
         trace_span!("propose", "otel.kind" = "client", asks = preparing.len(), outcome = Empty)
     });
-    let cause = trace::cause_of(&span);
+    let cause = trace::span_link_of(&span);
     if causes.is_empty() {
-        traced.extend(preparing.iter().take(CAUSES_MAX).map(|p| p.bucket));
+        traced.extend(preparing.iter().take(LINKED_SPANS_MAX).map(|p| p.bucket));
     }
     for bucket in traced {
         if let Some(tracked) = borrowed.get_mut(&bucket) {

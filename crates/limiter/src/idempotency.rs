@@ -260,7 +260,7 @@ impl<'a> Idempotency<'a> {
         let windows_at = match self.outcome {
             Some(ReceiptOutcome::Found(found)) => {
                 check_retry(found, is_report || found.windows_at == NO_WINDOWS)?;
-                core.metrics().retries_repeated.inc();
+                core.metrics().retries_deduplicated.inc();
                 Some(found.windows_at)
             }
             Some(ReceiptOutcome::Applied) => Some(step.windows_at),

@@ -16,21 +16,21 @@ macro_rules! target {
 }
 
 /// Whether the module is in a library crate such as `quorate_raft`, and not in the top crate `quorate`.
-const fn is_in_lower_crate(module: &str) -> bool {
+const fn is_in_library_crate(module: &str) -> bool {
     module.len() > PRODUCT.len() && module.as_bytes()[PRODUCT.len()] == b'_'
 }
 
 /// The length of the module's log target, in bytes.
 #[must_use]
 pub const fn length(module: &str) -> usize {
-    module.len() + is_in_lower_crate(module) as usize
+    module.len() + is_in_library_crate(module) as usize
 }
 
 /// The module's log target as bytes: its path, with `quorate_` replaced by `quorate::`.
 #[must_use]
 pub const fn bytes<const LENGTH: usize>(module: &str) -> [u8; LENGTH] {
     let mut target = [b':'; LENGTH];
-    if is_in_lower_crate(module) {
+    if is_in_library_crate(module) {
         let (product, rest) = module.as_bytes().split_at(PRODUCT.len());
         let (start, end) = target.split_at_mut(PRODUCT.len());
         start.copy_from_slice(product);

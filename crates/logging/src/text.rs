@@ -1,14 +1,14 @@
 //! Sanitizes and shortens text before it appears in logs and terminals.
 
-/// Makes a caller's text safe for a terminal: replaces each character that [`misleads`] with U+FFFD.
+/// Makes a caller's text safe for a terminal: replaces each character that [`is_deceptive_char`] with U+FFFD.
 #[must_use]
 pub fn printable(text: &str) -> String {
-    text.chars().map(|c| if misleads(c) { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if is_deceptive_char(c) { '\u{fffd}' } else { c }).collect()
 }
 
 /// Whether `c` is a control, invisible or bidirectional character.
 #[must_use]
-pub fn misleads(c: char) -> bool {
+pub fn is_deceptive_char(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }

@@ -141,7 +141,7 @@ pub fn command_client(trusted: Option<&Path>) -> Result<ClientConfig, TlsError> 
     let builder = match trusted {
         Some(trusted) => {
             let verifier = ListedOrIssued::new(certificates(trusted)?, authorities(trusted)?, provider());
-            let verifier = verifier.map_err(|e| unusable(trusted, &e))?.under_any_name();
+            let verifier = verifier.map_err(|e| unusable(trusted, &e))?.accept_listed_for_any_host();
             builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
         }
         None => {

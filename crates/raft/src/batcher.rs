@@ -16,7 +16,7 @@ use openraft::impls::ProgressResponder;
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{Applied, Entry, Op, Stamp};
 use quorate_telemetry::metrics::RaftMetrics;
-use quorate_telemetry::trace::{self, CAUSES_MAX, SpanLink};
+use quorate_telemetry::trace::{self, LINKED_SPANS_MAX, SpanLink};
 use quorate_telemetry::trace_span;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -92,7 +92,7 @@ impl ProposalQueue {
         let queue_bytes = Arc::clone(&self.bytes).try_acquire_many_owned(queue_bytes).map_err(|_| busy)?;
         let (reply, outcome) = oneshot::channel();
         let is_taken = Arc::new(AtomicBool::new(false));
-        let (ops, cause) = (Arc::clone(ops), trace::current_cause());
+        let (ops, cause) = (Arc::clone(ops), trace::current_span_link());
         let proposal = Proposal { ops, bytes, is_taken: Arc::clone(&is_taken), reply, queue_bytes, cause };
         self.queue.try_send(proposal).map_err(|_| busy)?;
         match timeout_at(deadline, outcome).await {
@@ -232,7 +232,7 @@ impl Batch {
         self.ops.extend(proposal.ops.iter().cloned());
         self.bytes += proposal.bytes;
         self.replies.push(proposal.reply);
-        if self.causes.len() < CAUSES_MAX {
+        if self.causes.len() < LINKED_SPANS_MAX {
             self.causes.extend(proposal.cause);
         }
         self.queue_bytes.push(proposal.queue_bytes);

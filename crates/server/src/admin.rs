@@ -44,7 +44,7 @@ pub use handler::OPERATOR_HEADER;
 pub use health::router;
 pub use policies::POLICIES_MAX;
 pub use removals::RemovalRequest;
-pub use search::{CustomerSearch, SearchOrder, SearchWalk};
+pub use search::{CustomerSearch, SearchOrder, PreparedSearch};
 pub use source::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, GiveBackRequest, HealthSource, MetricsFormat,
     PolicyChange, RegionAction, ResetError, ResetRequest, SetBackRequest,
@@ -63,7 +63,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get};
 use axum::{Json, Router};
-use connections::{CONNECTIONS_MAX, ConnectionUse, OpenConnections};
+use connections::{CONNECTIONS_MAX, ConnectionActivity, OpenConnections};
 use handler::AdminState;
 use hyper_util::service::TowerToHyperService;
 use quorate_telemetry::metrics::Protocol;
@@ -166,7 +166,7 @@ pub async fn serve(
         .layer(from_fn(with_timeout));
     let mut open = JoinSet::new();
     while let Some(accepted) = acceptor.next().await {
-        let used = ConnectionUse::new();
+        let used = ConnectionActivity::new();
         let routes = routes.clone().layer(from_fn_with_state(used.clone(), connections::count_request));
         connections.add(open.spawn(connection(accepted, tls.clone(), routes, stopping.clone())), used);
         while open.try_join_next().is_some() {}

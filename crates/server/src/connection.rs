@@ -26,7 +26,7 @@ use tokio::sync::watch;
 /// The most HTTP/2 streams of one connection that the client may reset before the server has read them. A
 /// proxy resets many when its timeouts fire while the daemon stalls. By default h2 treats more than 20 as an
 /// attack, and ends the connection's other calls too.
-const CANCELLED_MAX: usize = 10_000;
+const PENDING_RESET_STREAMS_MAX: usize = 10_000;
 /// How many times per idle timeout a connection is checked for requests.
 const IDLE_CHECKS: u32 = 20;
 /// At shutdown, a connection is cut after this long without a request. A graceful HTTP/2 shutdown would wait
@@ -37,7 +37,7 @@ const STOP_GRACE_UNUSED: Duration = Duration::from_millis(250);
 /// At shutdown, a connection to the HTTP listener stays open this long, so that a busy one can end with a
 /// `Connection: close` response. HTTP/1 has no GOAWAY: a request that races with the close fails, and its
 /// caller cannot tell whether it was charged.
-const LINGER: Duration = Duration::from_millis(250);
+const HTTP1_SHUTDOWN_LINGER: Duration = Duration::from_millis(250);
 
 /// Limits on one connection.
 #[derive(Clone, Debug)]
@@ -106,7 +106,7 @@ pub async fn serve<S, B>(
     };
     let handshake = tokio::select! {
         handshake = tokio::time::timeout(limits.head_timeout, tls.acceptor(protocol).accept(stream)) => handshake,
-        () = stopped_for(STOP_GRACE, stopping.clone()) => return,
+        () = sleep_after_stop_signal(STOP_GRACE, stopping.clone()) => return,
     };
     match handshake {
         Ok(Ok(stream)) => {
@@ -150,8 +150,8 @@ async fn serve_stream<S, B>(
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), counted));
     let (mut wait, mut seen, mut closing) = (limits.head_timeout, 0, false);
     let (mut quiet, mut is_stopping) = (Duration::ZERO, false);
-    let linger = if protocol == Protocol::Http { LINGER } else { Duration::ZERO };
-    let stop = || stopped_for(linger, stopping.clone()).map(|()| ConnectionEvent::Stop).boxed();
+    let linger = if protocol == Protocol::Http { HTTP1_SHUTDOWN_LINGER } else { Duration::ZERO };
+    let stop = || sleep_after_stop_signal(linger, stopping.clone()).map(|()| ConnectionEvent::Stop).boxed();
     // The set polls only the futures that have woken, so these events cost a request next to nothing.
     let mut events = FuturesUnordered::from_iter([stop(), ConnectionEvent::IdleCheck.after(wait)]);
     // Ages vary, so that connections opened together do not all close together.
@@ -223,7 +223,7 @@ impl ConnectionEvent {
 }
 
 /// Resolves `time` after the server's stop signal.
-async fn stopped_for(time: Duration, mut stopping: watch::Receiver<bool>) {
+async fn sleep_after_stop_signal(time: Duration, mut stopping: watch::Receiver<bool>) {
     // A server that was dropped has stopped too.
     let _ = stopping.wait_for(|stop| *stop).await;
     if !time.is_zero() {
@@ -243,7 +243,7 @@ fn builder(protocol: Protocol, limits: &ConnectionLimits, head: HeadTimer) -> au
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits.streams_max)
-        .max_pending_accept_reset_streams(CANCELLED_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESET_STREAMS_MAX)
         .max_header_list_size(u32::try_from(limits.head_max).unwrap_or(u32::MAX))
         .initial_connection_window_size(1 << 20)
         .keep_alive_interval(limits.ping_interval)

@@ -60,12 +60,12 @@ const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLim
 const HEALTH: &str = "/grpc.health.v1.Health/";
 /// A decision must end a *margin* before the caller's timeout, so that the response can travel back. The
 /// margin is the timeout divided by this.
-const MARGIN_DIVISOR: u32 = 8;
+const RESPONSE_MARGIN_DIVISOR: u32 = 8;
 /// The least time that is left for the response to travel back. It covers scheduling delays on a busy
 /// machine. The margin still never exceeds half the caller's timeout.
-const MARGIN_MIN: Duration = Duration::from_millis(5);
+const RESPONSE_MARGIN_MIN: Duration = Duration::from_millis(5);
 /// The most time that is left for the response to travel back.
-const MARGIN_MAX: Duration = Duration::from_millis(50);
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// Serves the connections of the gRPC listener.
 #[derive(Clone, Debug)]
@@ -75,7 +75,7 @@ pub struct Grpc<D> {
     handler: Arc<RateLimitHandler<D>>,
     caller: Caller,
     /// The gRPC health and reflection services.
-    side_services: Routes,
+    health_and_reflection: Routes,
     identity: Option<ConnectionIdentity>,
 }
 
@@ -85,7 +85,7 @@ type ResponseFuture = BoxFuture<'static, Result<http::Response<ReplyBody>, Infal
 
 impl<D: Decide> Grpc<D> {
     /// Creates the service. `decide` is the rate limiter, and `header_choice` selects the rate limit headers.
-    /// Calls of methods other than `ShouldRateLimit` go to `rest` (see [`side_services`]).
+    /// Calls of methods other than `ShouldRateLimit` go to `rest` (see [`health_and_reflection`]).
     #[must_use]
     pub fn new(
         decide: D,
@@ -95,7 +95,7 @@ impl<D: Decide> Grpc<D> {
         metrics: Arc<Metrics>,
     ) -> Self {
         let handler = Arc::new(RateLimitHandler { decide, dialect: None, header_choice, timeout, metrics });
-        Self { handler, caller: Caller::ANYONE, side_services: rest, identity: None }
+        Self { handler, caller: Caller::ANYONE, health_and_reflection: rest, identity: None }
     }
 
     /// If `dialect` is set, makes the service answer in the form that envoyproxy/ratelimit does.
@@ -142,7 +142,7 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Grpc<D> {
             handler.call(request)
         } else {
             // `Routes` is always ready, so `poll_ready` is not needed.
-            let answer = self.side_services.clone().call(request);
+            let answer = self.health_and_reflection.clone().call(request);
             async move { Ok(answer.await?.map(Either::Right)) }.boxed()
         }
     }
@@ -153,7 +153,7 @@ impl<D: Decide> hyper::service::Service<http::Request<Incoming>> for Grpc<D> {
 ///
 /// # Errors
 /// [`ServerError::Reflection`]
-pub async fn side_services(
+pub async fn health_and_reflection(
     mut ready: watch::Receiver<bool>,
     mut stopping: watch::Receiver<bool>,
 ) -> Result<Routes, ServerError> {
@@ -228,7 +228,7 @@ impl<D: Decide> RateLimitHandler<D> {
     /// Handles one call. Reads the headers before it creates the call's future, so that the future stays
     /// small.
     fn call(self: Arc<Self>, request: http::Request<Incoming>) -> ResponseFuture {
-        let caller = timeout_of(request.headers());
+        let caller = parse_grpc_timeout(request.headers());
         let span = trace::request(request.headers(), || {
             // Names as in OpenTelemetry's semantic conventions for RPC.
             trace_span!(
@@ -276,7 +276,7 @@ impl<D: Decide> RateLimitHandler<D> {
             Err(status) => return unary::reply(Err(status)),
         };
         let began = Instant::now();
-        let result = match request::read_whole_requests(&mut message) {
+        let result = match request::expand_whole_request_entries(&mut message) {
             Ok(()) => self.decide(&message, deadline).await,
             Err(why) => Ok(self.deny_oversized(message.descriptors.len().min(DESCRIPTORS_MAX), why)),
         };
@@ -293,7 +293,7 @@ impl<D: Decide> RateLimitHandler<D> {
         };
         self.metrics.decided(Protocol::Grpc, answer, began.elapsed());
         if let Some(dialect) = &self.dialect {
-            return unary::reply(result.and_then(|verdict| self.encode_in(dialect, &message, &verdict)));
+            return unary::reply(result.and_then(|verdict| self.encode_in_dialect(dialect, &message, &verdict)));
         }
         let encode = |verdict| response::encode(&verdict, message.descriptors.len(), &self.header_choice);
         unary::reply(result.map(encode))
@@ -309,7 +309,7 @@ impl<D: Decide> RateLimitHandler<D> {
     }
 
     /// Encodes the verdict in the form that envoyproxy/ratelimit would.
-    fn encode_in(
+    fn encode_in_dialect(
         &self,
         dialect: &Dialect,
         message: &RateLimitRequest,
@@ -358,7 +358,7 @@ impl<D: Decide> RateLimitHandler<D> {
 
 /// Parses the `grpc-timeout` header: at most 8 digits and a unit (gRPC over HTTP/2, "Timeout"). A malformed
 /// header counts as absent.
-fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+fn parse_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -378,7 +378,7 @@ fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
 
 /// How long a decision may take so that the response still arrives within the caller's `timeout`.
 fn decision_timeout(timeout: Duration) -> Duration {
-    timeout.saturating_sub((timeout / MARGIN_DIVISOR).clamp(MARGIN_MIN, MARGIN_MAX).min(timeout / 2))
+    timeout.saturating_sub((timeout / RESPONSE_MARGIN_DIVISOR).clamp(RESPONSE_MARGIN_MIN, RESPONSE_MARGIN_MAX).min(timeout / 2))
 }
 
 /// The keys and values of all the request's descriptors, in one list.
@@ -461,7 +461,7 @@ mod tests {
         let parsed = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", text.parse().unwrap());
-            timeout_of(&headers)
+            parse_grpc_timeout(&headers)
         };
         assert_eq!(parsed("20m"), Some(Duration::from_millis(20)));
         assert_eq!(parsed("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));

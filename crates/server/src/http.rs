@@ -66,7 +66,7 @@ pub(super) const FORWARDED_HEAD_MAX: usize = 128 * 1024;
 pub(super) const FORWARDED_FIELDS_MAX: usize = 1024;
 /// An oversized body is read and discarded up to this many times its limit. Closing the connection while the
 /// caller still sends would lose the response.
-const DISCARD_FACTOR: usize = 16;
+const BODY_DISCARD_FACTOR: usize = 16;
 const USE_POST: &str = "use POST with a JSON body";
 const NOTHING_HERE: &str = "there is nothing here; decisions are at POST /v1/check, /v1/checks and /v1/forward-auth, \
                             usage is reported to POST /v1/report, /v1/progress or /v1/settle, permits at POST \
@@ -307,7 +307,7 @@ impl<D: Decide> Endpoints<D> {
     async fn progress(&self, request: http::Request<Incoming>) -> Result<Response<Full<Bytes>>, Problem> {
         let bytes = self.read_body(request, BODY_MAX).await?;
         let open_for = self.with_timeout(parse::<SettleBody<'_>>(&bytes)?.keep_open(&self.decide)).await?;
-        Ok(json(Response::default(), response::kept_open_json(open_for)))
+        Ok(json(Response::default(), response::estimate_extended_json(open_for)))
     }
 
     /// `/json`: envoyproxy/ratelimit's endpoint, which takes Envoy's gRPC request as JSON.
@@ -399,11 +399,11 @@ impl<D: Decide> Endpoints<D> {
     }
 
     async fn read_body(&self, request: http::Request<Incoming>, limit: usize) -> Result<Bytes, Problem> {
-        refuse_foreign_pages(request.headers())?;
+        refuse_cross_origin(request.headers())?;
         let expects_continue = request.headers().contains_key(header::EXPECT);
         let mut body = request.into_body();
         let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-        if announced > DISCARD_FACTOR * limit || (announced > limit && expects_continue) {
+        if announced > BODY_DISCARD_FACTOR * limit || (announced > limit && expects_continue) {
             return Err(too_large(limit));
         }
         let all = async {
@@ -414,7 +414,7 @@ impl<D: Decide> Endpoints<D> {
                 let broken = |_| Problem::new(StatusCode::BAD_REQUEST, "the body broke off");
                 let Ok(data) = frame.map_err(broken)?.into_data() else { continue };
                 length = length.saturating_add(data.len());
-                if length > DISCARD_FACTOR * limit {
+                if length > BODY_DISCARD_FACTOR * limit {
                     break;
                 }
                 if length <= limit {
@@ -447,7 +447,7 @@ fn not_allowed(method: &'static str, detail: &str) -> Response<Full<Bytes>> {
 
 /// Refuses cross-origin requests, since any web page can make its visitor's browser send a POST. Forward-auth
 /// is not checked, because there the `Origin` belongs to the proxy's client.
-fn refuse_foreign_pages(headers: &HeaderMap) -> Result<(), Problem> {
+fn refuse_cross_origin(headers: &HeaderMap) -> Result<(), Problem> {
     let is_own = || browser::is_same_origin(headers) && browser::host_is(headers, browser::is_private);
     if !headers.contains_key(header::ORIGIN) || is_own() {
         return Ok(());

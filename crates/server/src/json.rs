@@ -6,7 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 /// Below this, an `f64` represents every whole number exactly.
-const EXACT_FLOATS: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+const EXACT_FLOAT_INTEGER_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
 
 /// Accepts only an object. By default serde also reads a struct from an array of its values.
 pub struct Object<T>(pub T);
@@ -46,7 +46,7 @@ impl<'de> Deserialize<'de> for WholeNumber {
                 Ok(WholeNumber(i64::try_from(number).unwrap_or(i64::MAX)))
             }
             fn visit_f64<E: Error>(self, number: f64) -> Result<WholeNumber, E> {
-                let is_whole = number.fract() == 0.0 && number.abs() < EXACT_FLOATS;
+                let is_whole = number.fract() == 0.0 && number.abs() < EXACT_FLOAT_INTEGER_MAX;
                 is_whole
                     .then_some(WholeNumber(number as i64))
                     .ok_or_else(|| E::invalid_type(Unexpected::Float(number), &self))

@@ -146,12 +146,12 @@ pub async fn start<D: Decide>(
     let draining = Arc::new(AtomicBool::new(false));
     let (mut acceptors, mut dialect) = (Vec::new(), None);
     if let Some((options, core)) = &options.ratelimit {
-        let values = Arc::new(ratelimit::ValueStats::new(core.redaction().clone()));
+        let values = Arc::new(ratelimit::DescriptorValueStats::new(core.redaction().clone()));
         acceptors = ratelimit::debug::start(options, core, &values, &closing)?;
         let (options, draining) = (Arc::clone(options), Arc::clone(&draining));
         dialect = Some(Arc::new(ratelimit::Dialect::new(options, ready.clone(), draining, values)));
     }
-    let routes = grpc::side_services(ready, stopping.clone()).await?;
+    let routes = grpc::health_and_reflection(ready, stopping.clone()).await?;
     let (build, options) = (Arc::new(build), Arc::new(options));
     let connections_max = options.connections_max.clamp(1, Semaphore::MAX_PERMITS);
     let mut workers = Vec::new();

@@ -4,7 +4,7 @@ pub use super::socket::Listener;
 
 use super::callers::{AddressLimit, AddressSlot};
 use super::error::ServerError;
-use super::socket::{Listening, Stream};
+use super::socket::{RegisteredListener, Stream};
 use prometheus_client::metrics::counter::Counter;
 use quorate_config::CallerAddress;
 use quorate_telemetry::metrics::Protocol;
@@ -76,7 +76,7 @@ pub struct Accepted {
 /// Accepts connections from a listener while the connection limit allows.
 #[derive(Debug)]
 pub struct Acceptor {
-    listener: Listening,
+    listener: RegisteredListener,
     protocol: Protocol,
     permits: Arc<Semaphore>,
     stopping: watch::Receiver<bool>,

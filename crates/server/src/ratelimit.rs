@@ -9,4 +9,4 @@ mod stats;
 mod value_stats;
 
 pub use dialect::{Dialect, wire_unit};
-pub(super) use value_stats::ValueStats;
+pub(super) use value_stats::DescriptorValueStats;

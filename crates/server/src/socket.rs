@@ -46,15 +46,15 @@ impl Listener {
     }
 
     /// Registers the listener with the current runtime.
-    pub(super) fn register(self) -> io::Result<Listening> {
+    pub(super) fn register(self) -> io::Result<RegisteredListener> {
         match self {
             Self::Tcp(listener) => {
                 listener.set_nonblocking(true)?;
-                tokio::net::TcpListener::from_std(listener).map(Listening::Tcp)
+                tokio::net::TcpListener::from_std(listener).map(RegisteredListener::Tcp)
             }
             Self::Unix(listener) => {
                 listener.set_nonblocking(true)?;
-                tokio::net::UnixListener::from_std(listener).map(Listening::Unix)
+                tokio::net::UnixListener::from_std(listener).map(RegisteredListener::Unix)
             }
         }
     }
@@ -62,12 +62,12 @@ impl Listener {
 
 /// A listener that is registered with a tokio runtime.
 #[derive(Debug)]
-pub(super) enum Listening {
+pub(super) enum RegisteredListener {
     Tcp(tokio::net::TcpListener),
     Unix(tokio::net::UnixListener),
 }
 
-impl Listening {
+impl RegisteredListener {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
@@ -107,7 +107,7 @@ pub(super) enum Stream {
 }
 
 impl Stream {
-    /// Gives the stream the socket options of one that [`Listening::accept`] returns.
+    /// Gives the stream the socket options of one that [`RegisteredListener::accept`] returns.
     fn configure(&self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_nonblocking(true).and(stream.set_nodelay(true)),

@@ -18,10 +18,10 @@ mod tests;
 mod unmatched;
 
 pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
-pub use kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter};
+pub use kinds::{Histogram, ComputedMetricFamily, ComputedMetric, TokenCounter};
 pub use labels::{
-    BucketLabel, BucketResult, CapLabel, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyOf,
-    PolicyPart, PolicyVersion, Protocol, RegionLabel, RequestOutcome, StoreCall, TenantResult, WaitOutcome,
+    BucketLabel, BucketResultLabels, CapLabel, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyDimensionLabels,
+    PolicyHolderLabels, PolicyVersion, Protocol, RegionLabel, RequestOutcome, StoreCall, TenantResultLabels, WaitOutcome,
 };
 pub use outcomes::Outcomes;
 pub use policy::PolicyMetrics;

@@ -20,7 +20,7 @@ use tracing_subscriber::layer::{Context, Filter};
 /// How long the repeats of a log line are suppressed after it is first written.
 pub const WINDOW: Duration = Duration::from_secs(10);
 /// The most times that one log line is written per [`WINDOW`], if other lines come between its repeats.
-const WRITTEN_MAX: u32 = 5;
+const WRITES_PER_WINDOW_MAX: u32 = 5;
 /// The most distinct lines that are tracked. Further lines are not throttled.
 const LINES_MAX: usize = 512;
 /// The most characters of a line that its summary quotes.
@@ -147,7 +147,7 @@ impl Repeats {
             }
             return true;
         };
-        if interleaved && line.written < WRITTEN_MAX {
+        if interleaved && line.written < WRITES_PER_WINDOW_MAX {
             line.written += 1;
             lines.last.insert(metadata.target(), key);
             return true;

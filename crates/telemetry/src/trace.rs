@@ -29,7 +29,7 @@ const STATE_HEADER: &str = "tracestate";
 /// A longer `tracestate` is dropped. Section 3.3.1.5 asks for at least 512 characters.
 const STATE_BYTES_MAX: usize = 512;
 /// The most traces that the span of one batched step is linked to.
-pub const CAUSES_MAX: usize = 8;
+pub const LINKED_SPANS_MAX: usize = 8;
 
 /// The value of [`SAMPLING_PPM`] while tracing is disabled.
 const OFF: u32 = u32::MAX;
@@ -95,7 +95,7 @@ pub fn child(make: impl FnOnce() -> Span) -> Span {
 /// The span of a step that serves several requests at once. `causes` are those requests' spans: the new span
 /// is a child of the first, and is linked to the others. If there are none, the sampling rate decides whether
 /// to trace.
-pub fn caused_by_all(causes: &[SpanLink], make: impl FnOnce() -> Span) -> Span {
+pub fn child_of_batch(causes: &[SpanLink], make: impl FnOnce() -> Span) -> Span {
     let sampling = SAMPLING_PPM.load(Ordering::Relaxed);
     if sampling == OFF {
         return Span::none();
@@ -104,7 +104,7 @@ pub fn caused_by_all(causes: &[SpanLink], make: impl FnOnce() -> Span) -> Span {
         return if sample(sampling) { make() } else { Span::none() };
     };
     let span = with_parent(first, make());
-    for other in others.iter().take(CAUSES_MAX) {
+    for other in others.iter().take(LINKED_SPANS_MAX) {
         span.add_link(other.0.clone());
     }
     span
@@ -117,13 +117,13 @@ pub fn caused_by(cause: &SpanLink, make: impl FnOnce() -> Span) -> Span {
 
 /// The context of the current span, if it is sampled.
 #[must_use]
-pub fn current_cause() -> Option<SpanLink> {
-    is_traced().then(|| cause_of(&Span::current())).flatten()
+pub fn current_span_link() -> Option<SpanLink> {
+    is_traced().then(|| span_link_of(&Span::current())).flatten()
 }
 
 /// The context of `span`, if it is sampled.
 #[must_use]
-pub fn cause_of(span: &Span) -> Option<SpanLink> {
+pub fn span_link_of(span: &Span) -> Option<SpanLink> {
     if span.is_disabled() {
         return None;
     }
@@ -134,7 +134,7 @@ pub fn cause_of(span: &Span) -> Option<SpanLink> {
 /// The `traceparent` value that continues the current trace in another region.
 #[must_use]
 pub fn traceparent() -> Option<String> {
-    let SpanLink(context) = current_cause()?;
+    let SpanLink(context) = current_span_link()?;
     let context = Context::new().with_remote_span_context(context);
     let mut headers = HashMap::new();
     TraceContextPropagator::new().inject_context(&context, &mut headers);
@@ -264,7 +264,7 @@ mod tests {
         let never = || panic!("a span was made");
         assert!(request(&HeaderMap::new(), never).is_none());
         assert!(child(never).is_none());
-        assert!(caused_by_all(&[], never).is_none());
+        assert!(child_of_batch(&[], never).is_none());
         assert_eq!(traceparent(), None);
     }
 }

@@ -290,7 +290,7 @@ fn log_correction(
     let Some(row) = pool.usage().row(statement.bucket) else { return };
     let tokens = (mismatch.difference + mismatch.reading.drift - mismatch.stated_drift).0;
     let values = Vec::from_iter(row.values.entries().map(|(key, value)| format!("{key}={value}"))).join(", ");
-    region.core().metrics().books_mended.inc();
+    region.core().metrics().balances_corrected.inc();
     let policy = &*row.period.policy;
     quorate_logging::info!(
         policy,
@@ -311,9 +311,9 @@ fn publish_metrics(
     });
     let (named, metrics) = (Vec::from_iter(named.take(SERIES_MAX)), region.core().metrics());
     metrics
-        .books_unbalanced
+        .unbalanced_buckets
         .set(named.iter().map(|(label, (buckets, _))| (label.clone(), *buckets as f64)).collect());
     metrics
-        .books_withheld
+        .unbalanced_missing_tokens
         .set(named.into_iter().map(|(label, (_, tokens))| (label, tokens.0 as f64)).collect());
 }

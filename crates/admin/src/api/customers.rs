@@ -28,7 +28,7 @@ use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
 use quorate_server::admin::{
     ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, EraseRequest,
-    Expected, ResetError, SearchWalk, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
+    Expected, ResetError, PreparedSearch, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
 use quorate_server::admin::{EditAction, RemovalRequest, StatementQuery, StatementScan};
 use quorate_server::state::{
@@ -279,7 +279,7 @@ impl CustomerSource for Admin {
         Ok(CustomerPage { customers, next, units: catalog.units() })
     }
 
-    fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk> {
+    fn search(&self, search: CustomerSearch) -> BoxFuture<'_, PreparedSearch> {
         async move {
             let denied = denials::last_day(self).await;
             let catalog = CustomerCatalog::of(self);
@@ -296,7 +296,7 @@ impl CustomerSource for Admin {
                 denied,
                 now: self.core().time().now().unwrap_or_default(),
             };
-            Box::new(move || Ok(directory.search(&search, &stored, plan?.as_ref()))) as SearchWalk
+            Box::new(move || Ok(directory.search(&search, &stored, plan?.as_ref()))) as PreparedSearch
         }
         .boxed()
     }

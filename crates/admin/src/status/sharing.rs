@@ -8,7 +8,7 @@ use quorate_quota::amount::{MICROS_PER_TOKEN, Micros};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::policy::{Class, Sharing};
 use quorate_server::state::{PauseList, PauseState, TenantState};
-use quorate_telemetry::metrics::{PolicyLabel, TenantResult};
+use quorate_telemetry::metrics::{PolicyLabel, TenantResultLabels};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ pub fn update_metrics(admin: &Admin) {
             for (result, rate) in [("asked", of.asked), ("admitted", of.admitted), ("yielded", of.yielded)] {
                 let tenant = of.tenant.clone().unwrap_or_else(|| OTHERS.into());
                 let labels =
-                    TenantResult { policy: policy.name.to_string(), class: of.class.clone(), tenant, result };
+                    TenantResultLabels { policy: policy.name.to_string(), class: of.class.clone(), tenant, result };
                 series.push((labels, rate as f64 / MICROS_PER_TOKEN as f64));
             }
         }

@@ -259,7 +259,7 @@ impl ClusterTime {
         if set_backs == self.set_backs() {
             return self.set_anchor(Some(anchor));
         }
-        let own = if self.anchors.load().is_some() { anchor.unpaused } else { self.steady.load().read_own() };
+        let own = if self.anchors.load().is_some() { anchor.unpaused } else { self.steady.load().read_without_cluster_time() };
         self.set_back(Anchors { set_backs, ..Anchors::first(anchor, own, Micros::ZERO) });
     }
 
@@ -307,7 +307,7 @@ impl ClusterTime {
     /// On a replica: adopts the anchors from its member's [`Self::export`].
     pub fn import(&self, anchors: &Anchors, ahead: Micros) {
         let (new, steady) = (anchors.on_clock(Micros::ZERO - ahead), self.steady_clock());
-        steady.note_set_backs(new.set_backs);
+        steady.reset_if_time_was_set_back(new.set_backs);
         let mono = clock::now();
         steady.watch(mono, clock::wall(), Some(new.anchor.at(mono)));
         if new.set_backs != self.set_backs() {
@@ -369,7 +369,7 @@ impl ClusterTime {
     pub fn resume(&self, saved: &Anchors, ahead: Micros) {
         let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
         let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };
-        let mut resumed = self.first(anchor, self.steady.load().read_own()).merged_with(&saved, mono);
+        let mut resumed = self.first(anchor, self.steady.load().read_without_cluster_time()).merged_with(&saved, mono);
         if let Some(used) = self.published.load().as_deref() {
             resumed = resumed.merged_with(used, mono);
         }
@@ -385,7 +385,7 @@ impl ClusterTime {
     }
 
     fn update(&self, new: Anchor) {
-        let own = self.steady.load().read_own() - (clock::now() - new.mono);
+        let own = self.steady.load().read_without_cluster_time() - (clock::now() - new.mono);
         match self.anchors.load().as_deref() {
             Some(old) => self.note_reached(old.anchor.at(new.mono)),
             None if new.is_ahead_of(own) => self.note_reached(new.wall + PRESUMED_LOSS),

@@ -187,7 +187,7 @@ pub fn of_permits(
 fn count_request(demand: &BucketDemand, (cost, fits): (Tokens, bool), (level, at): (Tokens, Micros)) -> bool {
     demand.count(cost, fits, level, at);
     let needs_lease = !fits || demand.is_low(level);
-    if needs_lease && let Some(cause) = trace::current_cause() {
+    if needs_lease && let Some(cause) = trace::current_span_link() {
         demand.set_cause(cause);
     }
     needs_lease

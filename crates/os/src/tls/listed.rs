@@ -37,7 +37,7 @@ impl ListedOrIssued {
 
     /// Accepts a listed certificate under any host name. That is safe because only the owner of its private
     /// key can present it.
-    pub(super) fn under_any_name(self) -> Self {
+    pub(super) fn accept_listed_for_any_host(self) -> Self {
         Self { checks_listed_name: false, ..self }
     }
 }

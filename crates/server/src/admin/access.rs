@@ -82,7 +82,7 @@ impl Access {
         let is_checked = !self.hosts.is_empty() || !self.has_tls && peer.to_canonical().is_loopback();
         !is_checked
             || browser::host_is(headers, |name| browser::is_private(name) || self.hosts.contains(name))
-            || self.check_back_office(peer, headers).is_ok()
+            || self.check_customer_access(peer, headers).is_ok()
     }
 
     /// Replaces the admin token.
@@ -105,13 +105,13 @@ impl Access {
     }
 
     /// Checks that the client may change customers.
-    pub(super) fn check_back_office(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
+    pub(super) fn check_customer_access(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
         if self.is_back_office(headers) { Ok(()) } else { self.check(peer, headers) }
     }
 
     /// Checks that the client may read data that names a tenant.
     pub(super) fn check_read(&self, peer: IpAddr, headers: &HeaderMap) -> Result<(), Problem> {
-        if self.requires_token() { self.check_back_office(peer, headers) } else { Ok(()) }
+        if self.requires_token() { self.check_customer_access(peer, headers) } else { Ok(()) }
     }
 
     pub(super) fn requires_token(&self) -> bool {
@@ -174,11 +174,11 @@ pub(super) async fn check_host(
 }
 
 /// The paths whose responses name no tenant. Reading them needs a token only with `admin_reads_need_token`.
-const ANONYMOUS: [&str; 5] = ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
+const TENANT_FREE_PATHS: [&str; 5] = ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
 
 /// Middleware that authorizes reads. If an admin token is configured, every path needs a token except the
-/// [`ANONYMOUS`] paths, health probes and the console's static files.
-pub(super) async fn check_reading(
+/// [`TENANT_FREE_PATHS`] paths, health probes and the console's static files.
+pub(super) async fn authorize_reads(
     State(access): State<Access>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     request: Request,
@@ -187,7 +187,7 @@ pub(super) async fn check_reading(
     let path = request.uri().path();
     let is_open = matches!(path, "/healthz" | "/readyz" | "/" | "/console")
         || path.starts_with("/console/")
-        || ANONYMOUS.contains(&path) && !access.reads_need_token;
+        || TENANT_FREE_PATHS.contains(&path) && !access.reads_need_token;
     if !is_open {
         access.check_read(peer.ip(), request.headers())?;
     }

@@ -15,11 +15,11 @@ pub const CONNECTIONS_MAX: usize = 256;
 
 /// The tasks that serve the admin connections, each with its connection's activity.
 #[derive(Default)]
-pub struct OpenConnections(Vec<(AbortHandle, ConnectionUse)>);
+pub struct OpenConnections(Vec<(AbortHandle, ConnectionActivity)>);
 
 impl OpenConnections {
     /// Adds a connection, and closes another if there are too many.
-    pub fn add(&mut self, task: AbortHandle, used: ConnectionUse) {
+    pub fn add(&mut self, task: AbortHandle, used: ConnectionActivity) {
         self.0.retain(|(task, _)| !task.is_finished());
         if self.0.len() >= CONNECTIONS_MAX {
             // Spare connections with a request in flight only while they are few. If stalled requests were
@@ -40,28 +40,28 @@ impl OpenConnections {
 
 /// One connection's requests in flight and the time of its last activity. Clones share these values.
 #[derive(Clone)]
-pub struct ConnectionUse(Arc<Mutex<UseCounts>>);
+pub struct ConnectionActivity(Arc<Mutex<RequestActivity>>);
 
-struct UseCounts {
+struct RequestActivity {
     /// The number of requests whose response has not ended.
     requests: usize,
     /// When the connection opened or its last response ended.
     last: Instant,
 }
 
-impl ConnectionUse {
+impl ConnectionActivity {
     pub fn new() -> Self {
-        Self(Arc::new(Mutex::new(UseCounts { requests: 0, last: Instant::now() })))
+        Self(Arc::new(Mutex::new(RequestActivity { requests: 0, last: Instant::now() })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, UseCounts> {
+    fn lock(&self) -> MutexGuard<'_, RequestActivity> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Middleware that counts a request as in flight until its response body has ended. Event streams and
 /// snapshots stay in flight for long.
-pub async fn count_request(State(used): State<ConnectionUse>, request: Request, next: Next) -> Response {
+pub async fn count_request(State(used): State<ConnectionActivity>, request: Request, next: Next) -> Response {
     used.lock().requests += 1;
     let open = OpenRequest(used);
     let holds_open = move |error: axum::Error| {
@@ -72,11 +72,11 @@ pub async fn count_request(State(used): State<ConnectionUse>, request: Request, 
 }
 
 /// Counts one request as in flight on its connection, until dropped.
-struct OpenRequest(ConnectionUse);
+struct OpenRequest(ConnectionActivity);
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         let mut used = self.0.lock();
-        *used = UseCounts { requests: used.requests - 1, last: Instant::now() };
+        *used = RequestActivity { requests: used.requests - 1, last: Instant::now() };
     }
 }

@@ -11,7 +11,7 @@ use super::handler::{
     bad_request, checked_reason, expected_version, flag, max_at_stake, read, refusal, requester,
 };
 use super::removals::{self, RemovalRequest};
-use super::search::{self, CustomerSearch, SearchWalk};
+use super::search::{self, CustomerSearch, PreparedSearch};
 use super::source::{ApplyError, ResetError};
 use super::subscriptions;
 use super::usage::{self, UsageQuery, UsageScan};
@@ -71,7 +71,7 @@ pub trait CustomerSource: Send + Sync + 'static {
 
     /// Prepares a customer search: asks all regions for their counts of denied requests, and copies the data
     /// to search.
-    fn search(&self, search: CustomerSearch) -> BoxFuture<'_, SearchWalk>;
+    fn search(&self, search: CustomerSearch) -> BoxFuture<'_, PreparedSearch>;
 
     /// Applies the `edits` atomically: all of them or none.
     fn edit(
@@ -283,7 +283,7 @@ impl BackOffice {
         query: &[(String, String)],
         headers: &HeaderMap,
     ) -> Result<WriteOptions, Problem> {
-        self.access.check_back_office(peer.ip(), headers)?;
+        self.access.check_customer_access(peer.ip(), headers)?;
         refuse_unknown_parameters(query, &["dry_run", "reason"])?;
         let flags: Vec<_> = query.iter().filter(|(key, _)| key == "dry_run").cloned().collect();
         let reason =
@@ -294,13 +294,13 @@ impl BackOffice {
 
     /// Like [`Self::write_options`], and also returns the parameter `max_at_stake`: the most tokens of
     /// customers' money that the change may affect.
-    pub(super) fn options_with_stake(
+    pub(super) fn write_options_and_max_at_stake(
         &self,
         peer: SocketAddr,
         mut query: Vec<(String, String)>,
         headers: &HeaderMap,
     ) -> Result<(WriteOptions, u64), Problem> {
-        self.access.check_back_office(peer.ip(), headers)?;
+        self.access.check_customer_access(peer.ip(), headers)?;
         refuse_unknown_parameters(&query, &["dry_run", "max_at_stake", "reason"])?;
         let most = max_at_stake(parameter(&query, "max_at_stake"))?;
         query.retain(|(key, _)| key != "max_at_stake");
@@ -449,7 +449,7 @@ async fn cancel(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersChanged>, Problem> {
-    let options = subscriptions::with_reason_in(&body, back_office.write_options(peer, &query, &headers)?)?;
+    let options = subscriptions::with_reason_from_body(&body, back_office.write_options(peer, &query, &headers)?)?;
     let no_id = |_| bad_request("id: is no number; give an `id` of the customer's `scheduled`".into());
     let action = EditAction::Cancel(id.parse().map_err(no_id)?);
     let changed =

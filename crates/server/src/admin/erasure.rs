@@ -2,7 +2,7 @@
 
 use super::customers::{BackOffice, Parameters, WriteOptions, check_name};
 use super::handler::refusal;
-use super::subscriptions::with_reason_in;
+use super::subscriptions::with_reason_from_body;
 use crate::problem::Problem;
 use crate::state::CustomerErased;
 use axum::Json;
@@ -29,9 +29,9 @@ pub(super) async fn erase(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomerErased>, Problem> {
-    let (options, max_at_stake) = back_office.options_with_stake(peer, query, &headers)?;
+    let (options, max_at_stake) = back_office.write_options_and_max_at_stake(peer, query, &headers)?;
     check_name(&name)?;
-    let options = with_reason_in(&body, options)?;
+    let options = with_reason_from_body(&body, options)?;
     let erased = back_office.source.erase(EraseRequest { name, max_at_stake, options }).await;
     erased.map(Json).map_err(|error| refusal(&error))
 }

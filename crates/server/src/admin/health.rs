@@ -31,7 +31,7 @@ pub fn router(source: Arc<dyn HealthSource>, role_routes: Router, access: Access
         .route("/v1/log-filter", get(log_filter::get).put(log_filter::put).with_state(access.clone()))
         .with_state(source)
         .merge(role_routes)
-        .layer(from_fn_with_state(access.clone(), access::check_reading))
+        .layer(from_fn_with_state(access.clone(), access::authorize_reads))
         .layer(from_fn_with_state(access, access::check_host))
 }
 

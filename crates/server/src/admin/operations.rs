@@ -179,7 +179,7 @@ fn of_version(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
 }
 
 fn describe_policy_change(operation: OperationBuilder<'_>) {
-    if_match(with_stake(operation))
+    if_match(with_max_at_stake(operation))
         .answers::<AppliedPolicies>(200, "Applied, in force already, or only checked in a dry run.")
         .sends(200, ("ETag", "string"), "The answer's `version`.");
 }
@@ -258,7 +258,7 @@ fn customers(api: &mut Section<'_>) {
         .parameter(("header", "Quorate-Import"), text(), IMPORT)
         .takes::<Batch>(json!({ "customers": [{ "name": "acme", "plan": "pro" }] }))
         .answers::<CustomersChanged>(200, "Changed, or only checked in a dry run.");
-    with_stake(api.change("POST /v1/customer-removals", "removeCustomers", "Remove many, all or none"))
+    with_max_at_stake(api.change("POST /v1/customer-removals", "removeCustomers", "Remove many, all or none"))
         .takes::<Removals>(json!({ "names": ["acme"] }))
         .answers::<CustomersRemoved>(200, "Removed, or only described in a dry run.");
     let orders = json!({ "type": "string", "enum": ["name", "used", "denied"], "default": "name" });
@@ -267,7 +267,7 @@ fn customers(api: &mut Section<'_>) {
         .parameter(("query", "plan"), text(), "Only those with this plan.")
         .parameter(("query", "sort"), orders, "`used` and `denied` put the largest first.")
         .answers::<CustomerMatches>(200, "One page.");
-    with_denials(api.read("GET /v1/customers/{name}", "getCustomer", "Get a customer"))
+    with_denial_time_range(api.read("GET /v1/customers/{name}", "getCustomer", "Get a customer"))
         .answers::<CustomerState>(200, "The customer.")
         .sends(200, ("ETag", "string"), "Its revision.");
     for (request, id, summary) in [
@@ -286,7 +286,7 @@ fn customers(api: &mut Section<'_>) {
         "Remove a customer",
     ))))
     .answers::<CustomersChanged>(200, "Removed, or only checked in a dry run.");
-    with_denials(api.read(
+    with_denial_time_range(api.read(
         "GET /v1/customers/{name}/activity",
         "getCustomerActivity",
         "Get balances and denials",
@@ -308,7 +308,7 @@ fn customers(api: &mut Section<'_>) {
     )))
     .parameter(("path", "id"), id, "From the customer's `scheduled`.")
     .answers::<CustomersChanged>(200, "`cancelled` is 0 if the change was made or cancelled before.");
-    with_stake(of_customer(api.change(
+    with_max_at_stake(of_customer(api.change(
         "POST /v1/customers/{name}/erase",
         "eraseCustomer",
         "Remove a name and its notes from all that Quorate keeps",
@@ -367,7 +367,7 @@ fn statements(operation: OperationBuilder<'_>) {
 }
 
 /// Adds a customer's `name`, and the parameters `from` and `to` that select its denied requests.
-fn with_denials(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
+fn with_denial_time_range(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     of_customer(operation)
         .parameter(("query", "from"), text(), "Denials since this date or time, in place of the last hour.")
         .parameter(("query", "to"), text(), "Denials before this date or time, in place of the last hour.")
@@ -466,7 +466,7 @@ fn with_reason(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
 }
 
 /// Adds the query parameter `max_at_stake`, along with `reason` and `dry_run`.
-fn with_stake(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
+fn with_max_at_stake(operation: OperationBuilder<'_>) -> OperationBuilder<'_> {
     let most = json!({ "type": "string", "pattern": "^(any|[0-9]{1,18})$" });
     with_reason(operation).parameter(("query", "max_at_stake"), most, MAX_AT_STAKE)
 }

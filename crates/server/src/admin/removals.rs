@@ -37,7 +37,7 @@ pub(super) async fn remove(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersRemoved>, Problem> {
-    let (options, max_at_stake) = back_office.options_with_stake(peer, query, &headers)?;
+    let (options, max_at_stake) = back_office.write_options_and_max_at_stake(peer, query, &headers)?;
     let Removals { names } = read(&body, r#"{"names": ["acme"]}"#)?;
     check_batch("#/names", names.len())?;
     let removed = back_office.source.remove(RemovalRequest { names, max_at_stake, options }).await;

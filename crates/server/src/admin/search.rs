@@ -40,7 +40,7 @@ pub enum SearchOrder {
 }
 
 /// A prepared search that holds a copy of its data. Calling it may scan all customers and all usage.
-pub type SearchWalk = Box<dyn FnOnce() -> Result<CustomerMatches, ApplyError> + Send>;
+pub type PreparedSearch = Box<dyn FnOnce() -> Result<CustomerMatches, ApplyError> + Send>;
 
 pub(super) async fn find(
     State(back_office): State<BackOffice>,

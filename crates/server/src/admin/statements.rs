@@ -18,7 +18,7 @@ use quorate_config::spreadsheet::to_cell;
 use std::sync::Arc;
 
 /// How many credit balances a CSV export reads and encodes at a time.
-const CHUNK: usize = 2_000;
+const BALANCES_PER_CSV_CHUNK: usize = 2_000;
 
 /// Selects monthly statements of prepaid credit. Months are written as in a [`CreditStatement`], such as
 /// `2027-03`, so they can be compared as text.
@@ -79,7 +79,7 @@ async fn answer(
         Some("csv") => {
             let rows = stream::try_unfold((Some(None), page), |(after, page)| async move {
                 let Some(after) = after else { return Ok(None) };
-                let found = page(after, CHUNK).await.map_err(|_| std::io::ErrorKind::Interrupted)?;
+                let found = page(after, BALANCES_PER_CSV_CHUNK).await.map_err(|_| std::io::ErrorKind::Interrupted)?;
                 Ok::<_, std::io::Error>(Some((
                     csv(found.statements.iter().map(cells)),
                     (found.next.map(Some), page),

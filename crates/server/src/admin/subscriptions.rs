@@ -59,7 +59,7 @@ pub(super) async fn top_up(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<ToppedUp>, Problem> {
-    back_office.access.check_back_office(peer.ip(), &headers)?;
+    back_office.access.check_customer_access(peer.ip(), &headers)?;
     let TopUp { amount: WholeNumber(amount), id, expires, reason } =
         read_fields(&body, r#"{"amount": 500000, "id": "invoice-7", "reason": "why"}"#)?;
     if !(1..=QUOTA_MAX).contains(&amount.saturating_abs()) {
@@ -109,7 +109,7 @@ fn checked_id(id: String, example: &str) -> Result<String, Problem> {
 
 /// Takes the audit reason from the JSON `body`, if it has one, in place of the one in `options`. Top-ups and
 /// restarts carry their reason in the body, so the other actions on a customer accept it there too.
-pub(super) fn with_reason_in(body: &[u8], options: WriteOptions) -> Result<WriteOptions, Problem> {
+pub(super) fn with_reason_from_body(body: &[u8], options: WriteOptions) -> Result<WriteOptions, Problem> {
     #[derive(Default, Deserialize)]
     #[serde(deny_unknown_fields, default)]
     struct Body {

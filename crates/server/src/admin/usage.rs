@@ -50,7 +50,7 @@ pub struct UsageQuery {
     pub from: Option<Micros>,
     pub to: Option<Micros>,
     /// Whether `from` and `to` were each written without a UTC offset, and so are in each policy's time zone.
-    pub are_local: [bool; 2],
+    pub bounds_lack_utc_offset: [bool; 2],
 }
 
 impl UsageQuery {
@@ -147,8 +147,8 @@ fn selection(query: &[(String, String)]) -> Result<UsageQuery, Problem> {
     let text = |name| parameter(query, name).map(str::to_owned);
     let values = query.iter().filter(|(key, _)| !OWN.contains(&key.as_str())).cloned().collect();
     let TimeRange { from, to } = TimeRange::of(query)?;
-    let are_local = ["from", "to"].map(|name| parameter(query, name).is_some_and(|time| !has_offset(time)));
-    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to, are_local })
+    let bounds_lack_utc_offset = ["from", "to"].map(|name| parameter(query, name).is_some_and(|time| !has_offset(time)));
+    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to, bounds_lack_utc_offset })
 }
 
 async fn page(

@@ -5,14 +5,14 @@
 //! spell the name out.
 
 /// The index of `:authority` in HPACK's static table.
-const NAME_INDEX: usize = 1;
+const AUTHORITY_STATIC_INDEX: usize = 1;
 const NAME: &[u8] = b":authority";
 /// The name `:authority`, Huffman-coded.
 const NAME_HUFFMAN: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f];
 
 /// How many of HPACK's Huffman codes have each length in bits. The code is canonical, so these counts suffice
 /// to find where each symbol ends.
-const CODES_BY_LENGTH: [u32; 31] =
+const HUFFMAN_CODES_BY_LENGTH: [u32; 31] =
     [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29, 0, 4];
 /// The Huffman codes of `0` (`SHORT`) and `~` (`LONG`), each with its length in bits. Both characters are
 /// valid in a host name, and the lengths differ by exactly one byte.
@@ -53,7 +53,7 @@ fn find_authority(mut block: &mut [u8]) -> Option<Literal<'_>> {
             let name = literal(&mut block)?;
             name.bytes == if name.is_huffman { NAME_HUFFMAN } else { NAME }
         } else {
-            index == NAME_INDEX
+            index == AUTHORITY_STATIC_INDEX
         };
         let value = literal(&mut block)?;
         if is_authority {
@@ -107,7 +107,7 @@ fn count_symbols(bytes: &[u8]) -> Option<usize> {
     let (mut symbols, mut length, mut rank) = (0, 0, 0);
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1)) {
         length += 1;
-        match (rank * 2 + u32::from(bit)).checked_sub(*CODES_BY_LENGTH.get(length)?) {
+        match (rank * 2 + u32::from(bit)).checked_sub(*HUFFMAN_CODES_BY_LENGTH.get(length)?) {
             Some(among_prefixes) => rank = among_prefixes,
             None => (symbols, length, rank) = (symbols + 1, 0, 0),
         }

@@ -29,7 +29,7 @@ pub fn decode(bytes: &[u8]) -> Result<RateLimitRequest, Status> {
 ///
 /// # Errors
 /// A path is too ambiguous to decide.
-pub fn read_whole_requests(message: &mut RateLimitRequest) -> Result<(), &'static str> {
+pub fn expand_whole_request_entries(message: &mut RateLimitRequest) -> Result<(), &'static str> {
     let is_whole = |first: &Entry| (first.key.as_str(), first.value.as_str()) == WHOLE_REQUEST;
     for descriptor in message.descriptors.iter_mut().filter(|one| one.entries.first().is_some_and(is_whole)) {
         for Entry { key, value } in descriptor.entries.split_off(1) {

@@ -36,7 +36,7 @@ pub fn encode(verdict: &Verdict, descriptors: usize, fields: &HeaderChoice) -> V
         message(&mut out, 6, |out| metadata(out, limit, &verdict.would_deny()));
     }
     if verdict.limits.iter().any(|limit| limit.gateway.is_some())
-        && let Some(more) = ratelimit::metadata::of_limits(verdict)
+        && let Some(more) = ratelimit::metadata::limits_metadata(verdict)
     {
         // Field 6 may be written twice, because a protobuf decoder merges the occurrences of a message field.
         bytes(&mut out, 6, &more.encode_to_vec());

@@ -162,16 +162,16 @@ impl<D: Decide> Endpoints<D> {
                 let answer = pin!(body.decide(&self.decide, *operation, *receipt)).await?;
                 Ok(self
                     .count_decision(body.domain(), *operation, &answer, began)?
-                    .in_batch(&self.header_choice))
+                    .to_batch_item(&self.header_choice))
             }
             // Boxed, because they would enlarge the future of every check.
             BatchCall::Settlement(body) => {
                 let settlement = Box::pin(body.settle(&self.decide)).await?;
-                Ok(self.count_settlement(&settlement, began).in_batch(&self.header_choice))
+                Ok(self.count_settlement(&settlement, began).to_batch_item(&self.header_choice))
             }
             BatchCall::Release(body) => {
                 Box::pin(body.release(&self.decide)).await?;
-                Ok(Reply::Released.in_batch(&self.header_choice))
+                Ok(Reply::Released.to_batch_item(&self.header_choice))
             }
             BatchCall::Invalid(problem) => Err(problem.clone()),
         }
@@ -245,7 +245,7 @@ pub struct AnswersJson<'a> {
 
 /// What the call would have got alone: the fields of a decision, or else those of a problem.
 #[derive(JsonSchema)]
-#[schemars(rename = "BatchAnswer", transform = require_only_the_head)]
+#[schemars(rename = "BatchAnswer", transform = require_status_and_headers)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct BatchAnswerJson<'a> {
     /// The call's own HTTP status, or 425 after `stall_ms`.
@@ -263,7 +263,7 @@ struct BatchAnswerJson<'a> {
 }
 
 /// Makes `status` and `headers` the only required fields in the schema of a batch's answer.
-fn require_only_the_head(schema: &mut Schema) {
+fn require_status_and_headers(schema: &mut Schema) {
     schema.insert("required".into(), ["status", "headers"].into());
 }
 

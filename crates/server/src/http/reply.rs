@@ -38,7 +38,7 @@ impl<'a> Reply<'a> {
     }
 
     /// The answer as an item of a batch: the usual body, with the status and the headers as its first fields.
-    pub fn in_batch(self, choice: &HeaderChoice) -> Vec<u8> {
+    pub fn to_batch_item(self, choice: &HeaderChoice) -> Vec<u8> {
         self.json(HEADERS_BYTES, |body| {
             body.number(r#""status":"#, Some(self.status().as_u16())).raw(r#","headers":{"#);
             let mut before = "";

@@ -135,7 +135,7 @@ impl DecisionBody<'_> {
     }
 
     pub fn explain(&self, decide: &impl Decide, audience: Audience) -> Result<Vec<PolicyReason>, Problem> {
-        self.without_cost(|request| decide.explain(request, audience))?.map_err(|error| not_matched(&error))
+        self.without_cost(|request| decide.explain(request, audience))?.map_err(|error| match_error_problem(&error))
     }
 
     /// The buckets that the request would charge. Empty if the request is invalid.
@@ -305,12 +305,12 @@ impl PauseBody<'_> {
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         let length = Micros::millis(*millis);
-        decide.pause(&Request { domain, subject, cost: 0 }, length).map_err(|error| not_matched(&error))
+        decide.pause(&Request { domain, subject, cost: 0 }, length).map_err(|error| match_error_problem(&error))
     }
 }
 
 /// Converts the failure to match a request against the policies to an error response.
-fn not_matched(error: &MatchError) -> Problem {
+fn match_error_problem(error: &MatchError) -> Problem {
     match error {
         MatchError::Request(invalid) => invalid_request(invalid),
         MatchError::Undecided => Problem::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
@@ -338,7 +338,7 @@ pub struct SettleBody<'a> {
 impl SettleBody<'_> {
     pub async fn settle<D: Decide>(&self, decide: &D) -> Result<Settlement, Problem> {
         let (cost, costs) = (self.plain_cost()?, self.named_costs()?);
-        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(not_settled)
+        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(settle_error_problem)
     }
 
     pub async fn keep_open<D: Decide>(&self, decide: &D) -> Result<Micros, Problem> {
@@ -346,7 +346,7 @@ impl SettleBody<'_> {
         decide
             .keep_open(self.receipt.as_str(), ActualCosts { cost, costs: &costs })
             .await
-            .map_err(not_settled)
+            .map_err(settle_error_problem)
     }
 
     pub fn buckets(&self, decide: &impl Decide) -> CallBuckets {
@@ -367,7 +367,7 @@ impl SettleBody<'_> {
 }
 
 /// Converts a failed settlement to an error response.
-fn not_settled(error: SettleError) -> Problem {
+fn settle_error_problem(error: SettleError) -> Problem {
     let status = match error {
         SettleError::Malformed => return Problem::at("#/receipt", error.to_string()),
         SettleError::Costs(invalid) => return invalid_request(&invalid),

@@ -22,7 +22,7 @@ pub fn forward_auth_response(verdict: &Verdict, choice: &HeaderChoice) -> Respon
     let Some(explanation) = verdict.explanation.as_deref() else { return head };
     let retry_after = verdict.header_fields().and_then(|fields| fields.retry_after);
     let title = status.canonical_reason();
-    let body = Explained { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
+    let body = ExplainedDenialBody { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
     let mut response = head.map(|_| Full::from(serde_json::to_vec(&body).unwrap_or_default()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Problem::CONTENT_TYPE));
     response
@@ -48,7 +48,7 @@ pub fn permit_json(lease: &str, expires: Micros) -> Vec<u8> {
 }
 
 /// The JSON body of `/v1/progress`: how much longer the estimated cost may stay unsettled.
-pub fn kept_open_json(open_for: Micros) -> Vec<u8> {
+pub fn estimate_extended_json(open_for: Micros) -> Vec<u8> {
     serde_json::to_vec(&KeptOpen { open_ms: open_for.ceil_millis() }).unwrap_or_default()
 }
 
@@ -101,7 +101,7 @@ pub fn too_large(limit: usize) -> Problem {
 
 /// The body of a forward-auth denial that explains itself to the end user.
 #[derive(Serialize)]
-struct Explained<'a> {
+struct ExplainedDenialBody<'a> {
     title: Option<&'static str>,
     status: u16,
     #[serde(skip_serializing_if = "Option::is_none")]

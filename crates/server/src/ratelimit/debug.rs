@@ -3,7 +3,7 @@
 
 use super::dialect::wire_unit;
 use super::stats::{self, Stats};
-use super::value_stats::ValueStats;
+use super::value_stats::DescriptorValueStats;
 use crate::admin;
 use crate::error::ServerError;
 use crate::listen::bind;
@@ -30,7 +30,7 @@ const INDEX: &str =
 pub fn start(
     options: &RatelimitOptions,
     core: &Arc<Core>,
-    values: &Arc<ValueStats>,
+    values: &Arc<DescriptorValueStats>,
     stopping: &watch::Receiver<bool>,
 ) -> Result<Vec<JoinHandle<()>>, ServerError> {
     let stats = Stats { core: Arc::clone(core), values: Arc::clone(values) };

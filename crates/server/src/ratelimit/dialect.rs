@@ -2,7 +2,7 @@
 //! *dialect*.
 
 use super::metadata;
-use super::value_stats::ValueStats;
+use super::value_stats::DescriptorValueStats;
 use envoy_types::pb::envoy::config::core::v3::HeaderValue;
 use envoy_types::pb::envoy::service::ratelimit::v3::RateLimitResponse;
 use envoy_types::pb::envoy::service::ratelimit::v3::rate_limit_response::rate_limit::Unit as WireUnit;
@@ -26,7 +26,7 @@ pub struct Dialect {
     was_ready: AtomicBool,
     draining: Arc<AtomicBool>,
     /// The hit counters by descriptor value.
-    values: Arc<ValueStats>,
+    values: Arc<DescriptorValueStats>,
 }
 
 impl Dialect {
@@ -37,7 +37,7 @@ impl Dialect {
         options: Arc<RatelimitOptions>,
         ready: watch::Receiver<bool>,
         draining: Arc<AtomicBool>,
-        values: Arc<ValueStats>,
+        values: Arc<DescriptorValueStats>,
     ) -> Self {
         Self { options, ready, was_ready: AtomicBool::new(false), draining, values }
     }

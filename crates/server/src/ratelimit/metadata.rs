@@ -10,7 +10,7 @@ pub type SentRequest<'a> = (&'a str, &'a [Descriptor<'a>], u32);
 
 /// A struct whose one field, `metadata`, merges the configured metadata of the limits that the request has
 /// not exceeded. `None` if those limits have none.
-pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
+pub fn limits_metadata(verdict: &Verdict) -> Option<Struct> {
     let passed = verdict.limits.iter().filter(|limit| limit.allowed && !limit.unlimited);
     let objects =
         passed.filter_map(|limit| serde_json::from_str(limit.gateway.as_ref()?.metadata.as_ref()?).ok());
@@ -21,11 +21,11 @@ pub fn of_limits(verdict: &Verdict) -> Option<Struct> {
     Some(to_struct([("metadata".to_owned(), Json::Object(merged))]))
 }
 
-/// Like [`of_limits`], and also echoes the request's domain, descriptors and cost.
+/// Like [`limits_metadata`], and also echoes the request's domain, descriptors and cost.
 pub fn of_request((domain, descriptors, hits_addend): SentRequest<'_>, verdict: &Verdict) -> Struct {
     let fields = [("domain", json!(domain)), ("descriptors", descriptors.iter().map(echo).collect())];
     let fields = fields.into_iter().chain((hits_addend != 0).then(|| ("hitsAddend", json!(hits_addend))));
-    let mut all = of_limits(verdict).unwrap_or_default();
+    let mut all = limits_metadata(verdict).unwrap_or_default();
     all.fields.extend(fields.map(|(key, value)| (key.to_owned(), to_value(value))));
     all
 }

@@ -1,6 +1,6 @@
 //! The counters of each limit under envoyproxy/ratelimit's names, for `/stats`, statsd and Prometheus.
 
-use super::value_stats::{Hits, ValueStats};
+use super::value_stats::{Hits, DescriptorValueStats};
 use quorate_limiter::Core;
 use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;
@@ -26,14 +26,14 @@ pub(super) fn full_key(policy: &Policy) -> String {
 #[derive(Clone)]
 pub(super) struct Stats {
     pub(super) core: Arc<Core>,
-    pub(super) values: Arc<ValueStats>,
+    pub(super) values: Arc<DescriptorValueStats>,
 }
 
 impl Stats {
     /// Every counter by its statsd name.
     pub(super) fn counters(&self) -> BTreeMap<String, u64> {
         let mut counters = BTreeMap::new();
-        for (key, hits) in self.hits_by(|key| key) {
+        for (key, hits) in self.sum_hits_by_group(|key| key) {
             let names = COUNTERS.map(|name| format!("ratelimit.service.rate_limit.{key}.{name}"));
             counters.extend(names.into_iter().zip(counts(hits)));
         }
@@ -42,7 +42,7 @@ impl Stats {
 
     /// The counters of the limits that had hits, in Prometheus' text format.
     pub(super) fn prometheus(&self) -> String {
-        let mut series = self.hits_by(|key| labels(&key));
+        let mut series = self.sum_hits_by_group(|key| labels(&key));
         series.retain(|_, hits| *hits != Hits::default());
         let mut text = String::new();
         for (index, counter) in COUNTERS.iter().enumerate() {
@@ -56,7 +56,7 @@ impl Stats {
     }
 
     /// Sums the hits of all limits by group. `group` maps a limit's statistics name to the name of its group.
-    fn hits_by(&self, group: impl Fn(String) -> String) -> BTreeMap<String, Hits> {
+    fn sum_hits_by_group(&self, group: impl Fn(String) -> String) -> BTreeMap<String, Hits> {
         let mut sums = BTreeMap::<_, Hits>::new();
         let mut add = |key: &str, hits| sums.entry(group(sanitize(key))).or_default().add(hits);
         for active in self.core.active().policies().filter(|active| active.bound().is_some()) {

@@ -39,12 +39,12 @@ type HitsByName = HashMap<Arc<str>, (Hits, Instant)>;
 
 /// The hit counters of each statistics name, with the time of its last hit.
 #[derive(Debug, Default)]
-pub struct ValueStats {
+pub struct DescriptorValueStats {
     table: Mutex<HitsByName>,
     redaction: Redaction,
 }
 
-impl ValueStats {
+impl DescriptorValueStats {
     pub fn new(redaction: Redaction) -> Self {
         Self { table: Mutex::default(), redaction }
     }
@@ -129,7 +129,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_table_loses_no_hits_and_forgets_idle_names() {
-        let stats = ValueStats::default();
+        let stats = DescriptorValueStats::default();
         let hit =
             |name: &str| stats.add(name.into(), || "limit".into(), Hits { denied: 1, ..Hits::default() });
         let read =
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn redacted_values_stay_out_of_names() {
-        let stats = ValueStats::new(Redaction::new(["token".into()].into(), "key"));
+        let stats = DescriptorValueStats::new(Redaction::new(["token".into()].into(), "key"));
         let path = vec![GatewayLevel { value_in_stats: true, ..GatewayLevel::default() }];
         let name = stats.name("d", &GatewayRule { path, ..GatewayRule::default() }, &[("token", "secret")]);
         assert!(name.starts_with("d.token_#") && !name.contains("secret"), "{name}");

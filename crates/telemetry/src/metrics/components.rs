@@ -1,9 +1,9 @@
 //! The metric groups of the store (Redis, or memory), the Raft leader, the pool and a region's replicas. Each
 //! of these components holds a clone of its group.
 
-use super::kinds::{Histogram, ReportedFamily, ReportedValue, family};
+use super::kinds::{Histogram, ComputedMetricFamily, ComputedMetric, family};
 use super::labels::{
-    ALLOWED, DENIED, OperationLabel, PolicyLabel, PolicyOf, PolicyPart, ResultLabel, StoreCall,
+    ALLOWED, DENIED, OperationLabel, PolicyLabel, PolicyDimensionLabels, PolicyHolderLabels, ResultLabel, StoreCall,
 };
 use super::table::*;
 use prometheus_client::metrics::counter::Counter;
@@ -27,17 +27,17 @@ pub struct StoreMetrics {
     /// How many requests are batched into one store call that takes tokens.
     pub batch: Histogram,
     /// The estimated number of this region's keys in the store.
-    pub keys: ReportedValue,
+    pub keys: ComputedMetric,
     /// The estimated size of this region's keys, in bytes.
-    pub memory: ReportedValue,
+    pub memory: ComputedMetric,
     /// All keys in the Redis database, including those of other programs.
-    pub redis_keys: ReportedValue,
+    pub redis_keys: ComputedMetric,
     /// Bytes that Redis uses.
-    pub redis_memory: ReportedValue,
+    pub redis_memory: ComputedMetric,
     /// Bytes that Redis may use.
-    pub redis_memory_max: ReportedValue,
+    pub redis_memory_max: ComputedMetric,
     /// Keys that Redis has evicted.
-    pub redis_evicted: ReportedValue,
+    pub redis_evicted: ComputedMetric,
 }
 
 impl StoreMetrics {
@@ -50,12 +50,12 @@ impl StoreMetrics {
             breaker_opened: add(r, STORE_BREAKER_OPENED, Counter::default()),
             resent: add(r, STORE_RESENT, Counter::default()),
             batch: add(r, STORE_BATCH, Histogram::sizes()),
-            keys: add(r, STORE_KEYS, ReportedValue::gauge()),
-            memory: add_bytes(r, STORE_MEMORY, ReportedValue::gauge()),
-            redis_keys: add(r, REDIS_KEYS, ReportedValue::gauge()),
-            redis_memory: add_bytes(r, REDIS_MEMORY, ReportedValue::gauge()),
-            redis_memory_max: add_bytes(r, REDIS_MEMORY_MAX, ReportedValue::gauge()),
-            redis_evicted: add(r, REDIS_EVICTED, ReportedValue::counter()),
+            keys: add(r, STORE_KEYS, ComputedMetric::gauge()),
+            memory: add_bytes(r, STORE_MEMORY, ComputedMetric::gauge()),
+            redis_keys: add(r, REDIS_KEYS, ComputedMetric::gauge()),
+            redis_memory: add_bytes(r, REDIS_MEMORY, ComputedMetric::gauge()),
+            redis_memory_max: add_bytes(r, REDIS_MEMORY_MAX, ComputedMetric::gauge()),
+            redis_evicted: add(r, REDIS_EVICTED, ComputedMetric::counter()),
         }
     }
 
@@ -99,45 +99,45 @@ impl RaftMetrics {
 pub struct PoolMetrics {
     /// The reserves and leases of all regions as a fraction of the limit, for the bucket where that fraction
     /// is largest.
-    pub committed: ReportedFamily<PolicyOf>,
+    pub committed: ComputedMetricFamily<PolicyDimensionLabels>,
     /// The number of buckets that grant no leases because their ledger (the record of who holds which part of
     /// the pool) did not add up.
-    pub frozen: ReportedFamily<PolicyLabel>,
+    pub frozen: ComputedMetricFamily<PolicyLabel>,
     /// The most tokens that all regions together may admit from one bucket at once: its burst plus the
     /// allowed overshoot.
-    pub bound: ReportedFamily<PolicyLabel>,
+    pub bound: ComputedMetricFamily<PolicyLabel>,
     /// The tokens per second that all regions together may admit from one bucket.
-    pub bound_rate: ReportedFamily<PolicyLabel>,
+    pub bound_rate: ComputedMetricFamily<PolicyLabel>,
     /// The most tokens by which any bucket in this region is below zero.
-    pub overdraft: ReportedFamily<PolicyLabel>,
+    pub overdraft: ComputedMetricFamily<PolicyLabel>,
     /// The most tokens by which a bucket in this region may go below zero.
-    pub overdraft_bound: ReportedFamily<PolicyLabel>,
+    pub overdraft_bound: ComputedMetricFamily<PolicyLabel>,
     /// The number of buckets for which the pool keeps a ledger of leases.
-    pub buckets: ReportedFamily<PolicyLabel>,
+    pub buckets: ComputedMetricFamily<PolicyLabel>,
     /// The summed burst of the buckets in the pool, split into reserved, leased and free parts.
-    pub tokens: ReportedFamily<PolicyPart>,
+    pub tokens: ComputedMetricFamily<PolicyHolderLabels>,
     /// The summed refill rate of the buckets in the pool, split into reserved, leased and free parts.
-    pub rates: ReportedFamily<PolicyPart>,
+    pub rates: ComputedMetricFamily<PolicyHolderLabels>,
     /// The tokens that the pool could lease out now.
-    pub level: ReportedFamily<PolicyLabel>,
+    pub level: ComputedMetricFamily<PolicyLabel>,
     /// The age of the oldest value in this group, in seconds.
-    pub walk_age: Gauge<f64, AtomicU64>,
+    pub scan_age: Gauge<f64, AtomicU64>,
 }
 
 impl PoolMetrics {
     pub(super) fn register(r: &mut Registry) -> Self {
         Self {
-            committed: add(r, COMMITTED, ReportedFamily::gauges()),
-            frozen: add(r, FROZEN, ReportedFamily::gauges()),
-            bound: add(r, BOUND, ReportedFamily::gauges()),
-            bound_rate: add(r, BOUND_RATE, ReportedFamily::gauges()),
-            overdraft: add(r, OVERDRAFT, ReportedFamily::gauges()),
-            overdraft_bound: add(r, OVERDRAFT_BOUND, ReportedFamily::gauges()),
-            buckets: add(r, POOL_BUCKETS, ReportedFamily::gauges()),
-            tokens: add(r, POOL_TOKENS, ReportedFamily::gauges()),
-            rates: add(r, POOL_RATE, ReportedFamily::gauges()),
-            level: add(r, POOL_LEVEL, ReportedFamily::gauges()),
-            walk_age: add_seconds(r, POOL_WALK_AGE, Gauge::default()),
+            committed: add(r, COMMITTED, ComputedMetricFamily::gauges()),
+            frozen: add(r, FROZEN, ComputedMetricFamily::gauges()),
+            bound: add(r, BOUND, ComputedMetricFamily::gauges()),
+            bound_rate: add(r, BOUND_RATE, ComputedMetricFamily::gauges()),
+            overdraft: add(r, OVERDRAFT, ComputedMetricFamily::gauges()),
+            overdraft_bound: add(r, OVERDRAFT_BOUND, ComputedMetricFamily::gauges()),
+            buckets: add(r, POOL_BUCKETS, ComputedMetricFamily::gauges()),
+            tokens: add(r, POOL_TOKENS, ComputedMetricFamily::gauges()),
+            rates: add(r, POOL_RATE, ComputedMetricFamily::gauges()),
+            level: add(r, POOL_LEVEL, ComputedMetricFamily::gauges()),
+            scan_age: add_seconds(r, POOL_WALK_AGE, Gauge::default()),
         }
     }
 }

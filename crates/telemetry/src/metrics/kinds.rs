@@ -150,12 +150,12 @@ impl EncodeMetric for TokenCounter {
 /// A metric family whose values are computed elsewhere. Each update replaces all label sets, so stale series
 /// disappear.
 #[derive(Clone, Debug)]
-pub struct ReportedFamily<L> {
+pub struct ComputedMetricFamily<L> {
     kind: MetricType,
     values: Arc<ArcSwap<Vec<(L, f64)>>>,
 }
 
-impl<L> ReportedFamily<L> {
+impl<L> ComputedMetricFamily<L> {
     /// An empty family of gauges.
     #[must_use]
     pub fn gauges() -> Self {
@@ -174,7 +174,7 @@ impl<L> ReportedFamily<L> {
     }
 }
 
-impl<L: EncodeLabelSet + std::fmt::Debug + Send + Sync> EncodeMetric for ReportedFamily<L> {
+impl<L: EncodeLabelSet + std::fmt::Debug + Send + Sync> EncodeMetric for ComputedMetricFamily<L> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> std::fmt::Result {
         for (labels, value) in self.values.load().iter() {
             let mut encoder = encoder.encode_family(labels)?;
@@ -197,19 +197,19 @@ impl<L: EncodeLabelSet + std::fmt::Debug + Send + Sync> EncodeMetric for Reporte
 
 /// An unlabelled value that is computed elsewhere. It is not exported while it is unknown.
 #[derive(Clone, Debug)]
-pub struct ReportedValue(ReportedFamily<Unlabelled>);
+pub struct ComputedMetric(ComputedMetricFamily<Unlabelled>);
 
-impl ReportedValue {
+impl ComputedMetric {
     /// A gauge with an unknown value.
     #[must_use]
     pub fn gauge() -> Self {
-        Self(ReportedFamily::gauges())
+        Self(ComputedMetricFamily::gauges())
     }
 
     /// A counter with an unknown value.
     #[must_use]
     pub fn counter() -> Self {
-        Self(ReportedFamily::counters())
+        Self(ComputedMetricFamily::counters())
     }
 
     /// Replaces the value. `None` means unknown.
@@ -218,7 +218,7 @@ impl ReportedValue {
     }
 }
 
-impl EncodeMetric for ReportedValue {
+impl EncodeMetric for ComputedMetric {
     fn encode(&self, encoder: MetricEncoder<'_>) -> std::fmt::Result {
         self.0.encode(encoder)
     }

@@ -53,13 +53,13 @@ labels! {
         policy: String
     }
     /// The labels for a policy and one dimension of its limit: burst or rate.
-    pub PolicyOf {
+    pub PolicyDimensionLabels {
         policy: String,
         /// `burst` or `rate`.
         of: &'static str
     }
     /// The labels for one part of a policy's buckets, and the region that holds that part.
-    pub PolicyPart {
+    pub PolicyHolderLabels {
         policy: String,
         /// `reserve`, `leased` or `free`.
         part: &'static str,
@@ -68,12 +68,12 @@ labels! {
     }
     /// The labels for one tenant's requests to a limit that many tenants share: their priority class and
     /// their result.
-    pub TenantResult { policy: String, class: String, tenant: String, result: &'static str }
+    pub TenantResultLabels { policy: String, class: String, tenant: String, result: &'static str }
     /// The labels for a policy, and the version of the policy set in which it last changed.
     pub PolicyVersion { policy: String, version: u64 }
     pub BucketLabel { policy: String, bucket: String }
     /// The labels for a bucket and the result of requests to it.
-    pub BucketResult {
+    pub BucketResultLabels {
         policy: String,
         /// The bucket id, in hex.
         bucket: String,

@@ -13,15 +13,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// With at most this many policies, those without traffic are exported too. That helps Prometheus'
 /// `increase()`, which misses the first value of a new series.
-pub(super) const IDLE_EXPORTED_MAX: usize = 100;
+pub(super) const EXPORT_IDLE_POLICIES_MAX: usize = 100;
 
 /// A policy's counters for each mode, such as `strict` or `split`, that the policy has had. The counters of
 /// fallbacks and waits are shared between the modes.
-type ByMode = Vec<(&'static str, PolicyMetrics)>;
+type PolicyMetricsByMode = Vec<(&'static str, PolicyMetrics)>;
 
 /// The counters of all policies, by name.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PolicyCounters(Arc<Mutex<BTreeMap<String, Arc<ByMode>>>>);
+pub(super) struct PolicyCounters(Arc<Mutex<BTreeMap<String, Arc<PolicyMetricsByMode>>>>);
 
 impl PolicyCounters {
     pub(super) fn register(registry: &mut Registry) -> Self {
@@ -51,19 +51,19 @@ impl PolicyCounters {
     }
 
     /// Whether there are so few policies that those without traffic are exported too.
-    pub(super) fn exports_idle(&self) -> bool {
-        self.lock().len() <= IDLE_EXPORTED_MAX
+    pub(super) fn exports_idle_policies(&self) -> bool {
+        self.lock().len() <= EXPORT_IDLE_POLICIES_MAX
     }
 
     /// A copy of the counters to export, so that a slow scrape does not hold up a policy change.
-    fn exported(&self) -> Vec<(String, Arc<ByMode>)> {
-        let all = self.exports_idle();
+    fn exported(&self) -> Vec<(String, Arc<PolicyMetricsByMode>)> {
+        let all = self.exports_idle_policies();
         let policies = self.lock();
         let used = policies.iter().filter(|(_, modes)| all || modes.iter().any(|(_, m)| m.has_traffic()));
         used.map(|(name, modes)| (name.clone(), Arc::clone(modes))).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ByMode>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<PolicyMetricsByMode>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -41,7 +41,7 @@ struct OutcomeCursor {
     /// The outcomes that replicas have reported since the last call.
     of_replicas: Outcomes,
     /// The sum of the outcomes that replicas have reported since this daemon started.
-    all_of_replicas: Outcomes,
+    replica_outcomes_total: Outcomes,
     /// The requests that replicas have admitted only because the policy is a shadow.
     shadowed_by_replicas: u64,
 }
@@ -150,11 +150,11 @@ impl PolicyMetrics {
     pub fn add_outcomes(&self, more: Outcomes) {
         let mut cursor = self.cursor();
         cursor.of_replicas = cursor.of_replicas.plus(more);
-        cursor.all_of_replicas = cursor.all_of_replicas.plus(more);
+        cursor.replica_outcomes_total = cursor.replica_outcomes_total.plus(more);
     }
 
     /// Adds the requests that a replica admitted only because the policy is a shadow.
-    pub fn add_shadowed(&self, requests: u64) {
+    pub fn add_replica_shadow_denials(&self, requests: u64) {
         let mut cursor = self.cursor();
         cursor.shadowed_by_replicas = cursor.shadowed_by_replicas.saturating_add(requests);
     }
@@ -164,7 +164,7 @@ impl PolicyMetrics {
     #[must_use]
     pub fn requests_in_region(&self) -> [u64; 3] {
         let cursor = self.cursor();
-        let replicas = cursor.all_of_replicas;
+        let replicas = cursor.replica_outcomes_total;
         [
             self.admitted().saturating_add(replicas.admitted),
             self.denied().saturating_add(replicas.over_limit).saturating_add(replicas.denied_within_limit()),

@@ -1,7 +1,7 @@
 //! The standard Prometheus process metrics, read from `/proc/self` (proc(5)). Those that cannot be read are
 //! omitted.
 
-use super::kinds::ReportedValue;
+use super::kinds::ComputedMetric;
 use super::table::{
     PROCESS_CPU, PROCESS_FDS, PROCESS_FDS_MAX, PROCESS_MEMORY, PROCESS_START, add, add_bytes, add_seconds,
 };
@@ -10,21 +10,21 @@ use rustix::process::{Resource, getrlimit};
 
 #[derive(Debug)]
 pub struct ProcessMetrics {
-    start: ReportedValue,
-    cpu: ReportedValue,
-    memory: ReportedValue,
-    files: ReportedValue,
-    files_max: ReportedValue,
+    start: ComputedMetric,
+    cpu: ComputedMetric,
+    memory: ComputedMetric,
+    files: ComputedMetric,
+    files_max: ComputedMetric,
 }
 
 impl ProcessMetrics {
     pub fn register(r: &mut Registry) -> Self {
         Self {
-            start: add_seconds(r, PROCESS_START, ReportedValue::gauge()),
-            cpu: add_seconds(r, PROCESS_CPU, ReportedValue::counter()),
-            memory: add_bytes(r, PROCESS_MEMORY, ReportedValue::gauge()),
-            files: add(r, PROCESS_FDS, ReportedValue::gauge()),
-            files_max: add(r, PROCESS_FDS_MAX, ReportedValue::gauge()),
+            start: add_seconds(r, PROCESS_START, ComputedMetric::gauge()),
+            cpu: add_seconds(r, PROCESS_CPU, ComputedMetric::counter()),
+            memory: add_bytes(r, PROCESS_MEMORY, ComputedMetric::gauge()),
+            files: add(r, PROCESS_FDS, ComputedMetric::gauge()),
+            files_max: add(r, PROCESS_FDS_MAX, ComputedMetric::gauge()),
         }
     }
 

@@ -5,7 +5,7 @@
 //! a region submits to the Raft log.
 
 use super::components::{PoolMetrics, RaftMetrics, ReplicaMetrics, StoreMetrics};
-use super::kinds::{Histogram, ReportedFamily, ReportedValue, TokenCounter, family};
+use super::kinds::{Histogram, ComputedMetricFamily, ComputedMetric, TokenCounter, family};
 use super::labels::*;
 use super::per_policy::PolicyCounters;
 use super::policy::PolicyMetrics;
@@ -51,9 +51,9 @@ pub struct Metrics {
     store_errors: Family<KindLabel, Counter>,
     proposals: Family<OutcomeLabel, Counter>,
     process: process::ProcessMetrics,
-    log_events: ReportedFamily<LevelLabel>,
-    log_suppressed: ReportedValue,
-    spans: ReportedFamily<OutcomeLabel>,
+    log_events: ComputedMetricFamily<LevelLabel>,
+    log_suppressed: ComputedMetric,
+    spans: ComputedMetricFamily<OutcomeLabel>,
     pub unmatched_requests: UnmatchedRequests,
     pub store: StoreMetrics,
     pub raft: RaftMetrics,
@@ -62,17 +62,17 @@ pub struct Metrics {
     /// Whether the metrics of Raft, the pool and leases are exported.
     is_member: bool,
     /// Tokens requested from the busiest buckets.
-    pub hot_buckets: ReportedFamily<BucketResult>,
+    pub hot_buckets: ComputedMetricFamily<BucketResultLabels>,
     /// Tokens refunded to the busiest buckets.
-    pub hot_refunds: ReportedFamily<BucketLabel>,
+    pub hot_refunds: ComputedMetricFamily<BucketLabel>,
     /// The most tokens that each of the busiest buckets may admit in a minute.
-    pub hot_bounds: ReportedFamily<BucketLabel>,
+    pub hot_bucket_bounds: ComputedMetricFamily<BucketLabel>,
     /// 1 for each region that answers pings.
-    pub peers_reachable: ReportedFamily<RegionLabel>,
+    pub peers_reachable: ComputedMetricFamily<RegionLabel>,
     /// Round trips to other regions, in seconds.
-    pub peer_rtt: ReportedFamily<RegionLabel>,
+    pub peer_rtt: ComputedMetricFamily<RegionLabel>,
     /// How many entries each Raft follower's log lags behind the leader's.
-    pub raft_follower_lag: ReportedFamily<RegionLabel>,
+    pub raft_follower_lag: ComputedMetricFamily<RegionLabel>,
     /// 1 while this daemon has a working session with its store.
     pub store_attached: Gauge,
     /// Sessions begun with the store. One begins when the daemon starts, and when the store has lost its
@@ -106,7 +106,7 @@ pub struct Metrics {
     /// Committed entries that are still to be applied.
     pub raft_lag: Gauge,
     /// Leader only: the seconds since a quorum last acknowledged this leader.
-    pub raft_quorum_age: ReportedValue,
+    pub raft_quorum_age: ComputedMetric,
     /// The age of the newest timestamp that this region has applied from the Raft log, in seconds.
     pub raft_age: Gauge<f64, AtomicU64>,
     /// Version of the policies in force.
@@ -129,11 +129,11 @@ pub struct Metrics {
     /// directory owns it.
     pub installation_unconfirmed: Gauge,
     /// When this daemon last took its Redis back from a daemon with another data directory, in Unix seconds.
-    pub redis_contested: Gauge,
+    pub redis_retaken_at: Gauge,
     /// For how many seconds the oldest usage count has waited to be reported to the Raft log.
     pub usage_backlog: Gauge,
     /// Retries with a known request id, which got the earlier answer and were not charged again.
-    pub retries_repeated: Counter,
+    pub retries_deduplicated: Counter,
     /// Requests that were charged without the receipt (the record for retries and settlement) that they asked
     /// for.
     pub receipts_not_kept: Counter,
@@ -157,32 +157,32 @@ pub struct Metrics {
     /// 1 while the daemon is ready.
     pub ready: Gauge,
     /// 1 for each cause that degrades the region.
-    pub degraded: ReportedFamily<CauseLabel>,
+    pub degraded: ComputedMetricFamily<CauseLabel>,
     /// How full each capacity limit is, such as that on buckets or rows of usage.
-    pub capacity: ReportedFamily<CapLabel>,
+    pub capacity: ComputedMetricFamily<CapLabel>,
     /// Free bytes on the disk under the data directory.
-    pub data_dir_free: ReportedValue,
+    pub data_dir_free: ComputedMetric,
     /// The seconds by which this daemon's wall clock is ahead of the time that the regions agree on.
-    pub clock_offset: ReportedValue,
+    pub clock_offset: ComputedMetric,
     /// 1 while the cluster can still go back to an earlier release.
     pub upgrade_unfinished: Gauge,
     /// The tokens per second that the busiest tenants ask for, get and yield of limits that they share.
-    pub shared: ReportedFamily<super::TenantResult>,
+    pub shared: ComputedMetricFamily<super::TenantResultLabels>,
     /// The number of buckets that callers have blocked for a time.
-    pub paused: ReportedFamily<super::PolicyLabel>,
+    pub paused: ComputedMetricFamily<super::PolicyLabel>,
     /// When each policy was last added or changed, in Unix seconds.
-    pub policy_changed: ReportedFamily<super::PolicyVersion>,
+    pub policy_changed: ComputedMetricFamily<super::PolicyVersion>,
     /// The fraction of each quota that counts as spent only as a precaution, such as after a data loss.
-    pub withheld: ReportedFamily<super::PolicyLabel>,
+    pub withheld: ComputedMetricFamily<super::PolicyLabel>,
     /// When each quota's withheld fraction is available again, in Unix seconds.
-    pub withheld_until: ReportedFamily<super::PolicyLabel>,
+    pub withheld_until: ComputedMetricFamily<super::PolicyLabel>,
     /// The number of buckets whose remaining tokens differ from their limit minus their usage.
-    pub books_unbalanced: ReportedFamily<super::PolicyLabel>,
-    /// The tokens that the buckets in `books_unbalanced` lack together.
-    pub books_withheld: ReportedFamily<super::PolicyLabel>,
+    pub unbalanced_buckets: ComputedMetricFamily<super::PolicyLabel>,
+    /// The tokens that the buckets in `unbalanced_buckets` lack together.
+    pub unbalanced_missing_tokens: ComputedMetricFamily<super::PolicyLabel>,
     /// The differences between a bucket's balance and its usage that this daemon has had corrected.
-    pub books_mended: Counter,
-    pub certificate_expiry: ReportedFamily<super::CertificateLabel>,
+    pub balances_corrected: Counter,
+    pub certificate_expiry: ComputedMetricFamily<super::CertificateLabel>,
 }
 
 impl Metrics {
@@ -223,7 +223,7 @@ impl Metrics {
         for outcome in ["applied", "not_sent", "unknown", "refused", "too_large"] {
             drop(proposals.get_or_create(&OutcomeLabel { outcome }));
         }
-        let build = add(r, BUILD, ReportedFamily::gauges());
+        let build = add(r, BUILD, ComputedMetricFamily::gauges());
         build.set(vec![(VersionLabel { version: env!("CARGO_PKG_VERSION") }, 1.0)]);
         Self {
             policies: PolicyCounters::register(r),
@@ -244,20 +244,20 @@ impl Metrics {
             store_errors,
             proposals,
             process: process::ProcessMetrics::register(r),
-            log_events: add(r, LOG_EVENTS, ReportedFamily::counters()),
-            log_suppressed: add(r, LOG_SUPPRESSED, ReportedValue::counter()),
-            spans: add(r, SPANS, ReportedFamily::counters()),
+            log_events: add(r, LOG_EVENTS, ComputedMetricFamily::counters()),
+            log_suppressed: add(r, LOG_SUPPRESSED, ComputedMetric::counter()),
+            spans: add(r, SPANS, ComputedMetricFamily::counters()),
             store: StoreMetrics::register(r),
             raft: RaftMetrics::register(r),
             pool: PoolMetrics::register(r),
             replicas: ReplicaMetrics::register(r, is_replica),
             is_member: !is_replica,
-            hot_buckets: add(r, HOT_BUCKETS, ReportedFamily::counters()),
-            hot_refunds: add(r, HOT_REFUNDS, ReportedFamily::counters()),
-            hot_bounds: add(r, HOT_BOUNDS, ReportedFamily::gauges()),
-            peers_reachable: add(r, PEER_REACHABLE, ReportedFamily::gauges()),
-            peer_rtt: add_seconds(r, PEER_RTT, ReportedFamily::gauges()),
-            raft_follower_lag: add(r, RAFT_FOLLOWER_LAG, ReportedFamily::gauges()),
+            hot_buckets: add(r, HOT_BUCKETS, ComputedMetricFamily::counters()),
+            hot_refunds: add(r, HOT_REFUNDS, ComputedMetricFamily::counters()),
+            hot_bucket_bounds: add(r, HOT_BOUNDS, ComputedMetricFamily::gauges()),
+            peers_reachable: add(r, PEER_REACHABLE, ComputedMetricFamily::gauges()),
+            peer_rtt: add_seconds(r, PEER_RTT, ComputedMetricFamily::gauges()),
+            raft_follower_lag: add(r, RAFT_FOLLOWER_LAG, ComputedMetricFamily::gauges()),
             store_attached: add(r, STORE_ATTACHED, Gauge::default()),
             store_sessions: add(r, STORE_SESSIONS, Counter::default()),
             store_data_losses: add(r, STORE_DATA_LOSSES, Counter::default()),
@@ -274,7 +274,7 @@ impl Metrics {
             raft_applied: add(r, RAFT_APPLIED, Gauge::default()),
             raft_snapshot: add(r, RAFT_SNAPSHOT, Gauge::default()),
             raft_lag: add(r, RAFT_LAG, Gauge::default()),
-            raft_quorum_age: add_seconds(r, RAFT_QUORUM_AGE, ReportedValue::gauge()),
+            raft_quorum_age: add_seconds(r, RAFT_QUORUM_AGE, ComputedMetric::gauge()),
             raft_age: add_seconds(r, RAFT_AGE, Gauge::default()),
             policies_version: add(r, POLICIES_VERSION, Gauge::default()),
             new_buckets_refused: add(r, NEW_BUCKETS_REFUSED, Counter::default()),
@@ -286,9 +286,9 @@ impl Metrics {
             usage_gap: add_seconds(r, USAGE_GAP, Gauge::default()),
             usage_open_gaps: add(r, USAGE_OPEN_GAPS, Gauge::default()),
             installation_unconfirmed: add(r, INSTALLATION_UNCONFIRMED, Gauge::default()),
-            redis_contested: add_seconds(r, REDIS_CONTESTED, Gauge::default()),
+            redis_retaken_at: add_seconds(r, REDIS_CONTESTED, Gauge::default()),
             usage_backlog: add_seconds(r, USAGE_BACKLOG, Gauge::default()),
-            retries_repeated: add(r, RETRIES_REPEATED, Counter::default()),
+            retries_deduplicated: add(r, RETRIES_REPEATED, Counter::default()),
             receipts_not_kept: add(r, RECEIPTS_NOT_KEPT, Counter::default()),
             deferred_charges: add(r, DEFERRED_CHARGES, Gauge::default()),
             deferred_dropped: add(r, DEFERRED_DROPPED, Counter::default()),
@@ -297,20 +297,20 @@ impl Metrics {
             gateway_differences: add(r, GATEWAY_DIFFERENCES, Gauge::default()),
             policies_settled: add(r, POLICIES_SETTLED, Gauge::default()),
             buckets: add(r, BUCKETS, Gauge::default()),
-            degraded: add(r, DEGRADED, ReportedFamily::gauges()),
-            capacity: add(r, CAPACITY, ReportedFamily::gauges()),
-            data_dir_free: add(r, DATA_DIR_FREE, ReportedValue::gauge()),
-            clock_offset: add(r, CLOCK_OFFSET, ReportedValue::gauge()),
+            degraded: add(r, DEGRADED, ComputedMetricFamily::gauges()),
+            capacity: add(r, CAPACITY, ComputedMetricFamily::gauges()),
+            data_dir_free: add(r, DATA_DIR_FREE, ComputedMetric::gauge()),
+            clock_offset: add(r, CLOCK_OFFSET, ComputedMetric::gauge()),
             upgrade_unfinished: add(r, UPGRADE_UNFINISHED, Gauge::default()),
-            shared: add(r, SHARED, ReportedFamily::gauges()),
-            paused: add(r, PAUSED, ReportedFamily::gauges()),
-            policy_changed: add_seconds(r, POLICY_CHANGED, ReportedFamily::gauges()),
-            withheld: add(r, WITHHELD, ReportedFamily::gauges()),
-            withheld_until: add_seconds(r, WITHHELD_UNTIL, ReportedFamily::gauges()),
-            books_unbalanced: add(r, BOOKS_UNBALANCED, ReportedFamily::gauges()),
-            books_withheld: add(r, BOOKS_WITHHELD, ReportedFamily::gauges()),
-            books_mended: add(r, BOOKS_MENDED, Counter::default()),
-            certificate_expiry: add_seconds(r, CERTIFICATE_EXPIRY, ReportedFamily::gauges()),
+            shared: add(r, SHARED, ComputedMetricFamily::gauges()),
+            paused: add(r, PAUSED, ComputedMetricFamily::gauges()),
+            policy_changed: add_seconds(r, POLICY_CHANGED, ComputedMetricFamily::gauges()),
+            withheld: add(r, WITHHELD, ComputedMetricFamily::gauges()),
+            withheld_until: add_seconds(r, WITHHELD_UNTIL, ComputedMetricFamily::gauges()),
+            unbalanced_buckets: add(r, BOOKS_UNBALANCED, ComputedMetricFamily::gauges()),
+            unbalanced_missing_tokens: add(r, BOOKS_WITHHELD, ComputedMetricFamily::gauges()),
+            balances_corrected: add(r, BOOKS_MENDED, Counter::default()),
+            certificate_expiry: add_seconds(r, CERTIFICATE_EXPIRY, ComputedMetricFamily::gauges()),
             ready: add(r, READY, Gauge::default()),
             registry,
         }
@@ -328,7 +328,7 @@ impl Metrics {
     /// are not.
     #[must_use]
     pub fn exports(&self, policy: &PolicyMetrics) -> bool {
-        policy.has_traffic() || self.policies.exports_idle()
+        policy.has_traffic() || self.policies.exports_idle_policies()
     }
 
     /// Drops the counters of a deleted policy.

@@ -19,7 +19,7 @@ const KEYS_MAX: usize = 8;
 /// The most characters that are kept of a domain.
 const DOMAIN_CHARS_MAX: usize = 128;
 /// A kind of unmatched request is reported for this long after its last request.
-const SHOWN_FOR: Duration = Duration::from_secs(300);
+const KIND_SHOWN_FOR: Duration = Duration::from_secs(300);
 
 /// The count of the unmatched requests that have one domain and set of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl UnmatchedRequests {
     /// Counts a request that matches none of the policies of this `version`, and logs the first of its kind.
     pub fn count(&self, request: &Request<'_>, version: u64) {
         let (id, mut kinds) = (id_of(request), self.lock());
-        if kinds.add_to_known(id, version, 1) {
+        if kinds.add_to_known_kind(id, version, 1) {
             return;
         }
         let domain = request.domain.chars().take(DOMAIN_CHARS_MAX).collect();
@@ -72,7 +72,7 @@ impl UnmatchedRequests {
     pub fn recent(&self, version: u64) -> Vec<UnmatchedKind> {
         let kinds = self.lock();
         let recent =
-            kinds.seen.values().filter(|(kind, at)| kind.version == version && at.elapsed() < SHOWN_FOR);
+            kinds.seen.values().filter(|(kind, at)| kind.version == version && at.elapsed() < KIND_SHOWN_FOR);
         let mut recent: Vec<_> = recent.map(|(kind, _)| kind.clone()).collect();
         recent.sort_by_key(|kind| (std::cmp::Reverse(kind.count), kind.id));
         recent
@@ -93,7 +93,7 @@ impl UnmatchedRequests {
     pub fn merge(&self, taken: Vec<UnmatchedKind>) {
         let mut kinds = self.lock();
         for kind in taken {
-            if !kinds.add_to_known(kind.id, kind.version, kind.count) {
+            if !kinds.add_to_known_kind(kind.id, kind.version, kind.count) {
                 kinds.insert(kind);
             }
         }
@@ -106,7 +106,7 @@ impl UnmatchedRequests {
 
 impl UnmatchedTable {
     /// Adds `count` to the kind with this `id`, if it is in the table. Returns whether it is.
-    fn add_to_known(&mut self, id: u64, version: u64, count: u64) -> bool {
+    fn add_to_known_kind(&mut self, id: u64, version: u64, count: u64) -> bool {
         let Some((kind, at)) = self.seen.get_mut(&id) else { return false };
         let before = if kind.version == version { kind.count } else { 0 };
         (kind.version, kind.count, *at) = (version, before.saturating_add(count), Instant::now());
@@ -173,7 +173,7 @@ mod tests {
         let shown =
             |version| Vec::from_iter(member.recent(version).into_iter().map(|kind| (kind.keys, kind.count)));
         assert_eq!((shown(1), shown(2)), (vec![("`b`, `a\\n`".to_owned(), 2)], vec![]));
-        tokio::time::advance(SHOWN_FOR).await;
+        tokio::time::advance(KIND_SHOWN_FOR).await;
         assert_eq!((shown(1), member.lock().logged), (vec![], 1));
     }
 

@@ -32,7 +32,7 @@ impl WindowRule {
             Some(zone) => time.map(|time| zone.local_to_unix(time)),
             None => time,
         };
-        let (from, to) = (in_zone(query.from, query.are_local[0]), in_zone(query.to, query.are_local[1]));
+        let (from, to) = (in_zone(query.from, query.bounds_lack_utc_offset[0]), in_zone(query.to, query.bounds_lack_utc_offset[1]));
         let (from, to) = (from.unwrap_or(-Micros::MAX), to.unwrap_or(Micros::MAX));
         match self {
             Self::End => from < window.end && window.end <= to,
@@ -55,7 +55,7 @@ mod tests {
         let has = |month: &&[&str]| {
             let (from, to) = (time(month[0]).ok(), time(month[1]).ok());
             rule.selects(
-                &UsageQuery { from, to, are_local: [true; 2], ..UsageQuery::default() },
+                &UsageQuery { from, to, bounds_lack_utc_offset: [true; 2], ..UsageQuery::default() },
                 window,
                 zone,
             )
