@@ -20,5 +20,7 @@ pub fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String
 /// Escapes the characters that a terminal would act on or hide, so that names which differ only in such
 /// characters look different.
 pub fn escaped(text: &str) -> String {
-    text.chars().map(|c| if is_deceptive_char(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+    text.chars()
+        .map(|c| if is_deceptive_char(c) { c.escape_default().to_string() } else { c.to_string() })
+        .collect()
 }

@@ -14,7 +14,9 @@ use quorate_quota::policy::{Division, RegionName};
 use quorate_raft::RaftRole;
 use quorate_store::RegionStore as _;
 use quorate_telemetry::Metrics;
-use quorate_telemetry::metrics::{InvariantCheck, PolicyLabel, PolicyDimensionLabels, PolicyHolderLabels, RegionLabel};
+use quorate_telemetry::metrics::{
+    InvariantCheck, PolicyDimensionLabels, PolicyHolderLabels, PolicyLabel, RegionLabel,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

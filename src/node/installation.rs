@@ -20,8 +20,8 @@ use quorate_config::{Config, ReplaceInstallation, StoreConfig};
 use quorate_pool::MemberPhase;
 use quorate_raft::{self as raft, Log as _, Raft, RaftConfig};
 use quorate_store::installation::{
-    CheckProgress, Condition, Folder, Installation, RedisUseBasis, InstallationCheck,
-    InstallationConflict, InstallationRefusal, LoggedData, ReplaceableInstallations, Origin, Phase, Record, Traces,
+    CheckProgress, Condition, Folder, Installation, InstallationCheck, InstallationConflict,
+    InstallationRefusal, LoggedData, Origin, Phase, Record, RedisUseBasis, ReplaceableInstallations, Traces,
 };
 use quorate_store::redis::RedisStore;
 use quorate_wiring::host_name;

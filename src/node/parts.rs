@@ -14,7 +14,7 @@ use quorate_limiter::{BacklogFile, Core, Limiter};
 use quorate_os::tls::ClientFiles;
 use quorate_quota::amount::Micros;
 use quorate_raft::Raft;
-use quorate_replicas::{ReplicaHistoryFile as _, HistoryOnDisk};
+use quorate_replicas::{HistoryOnDisk, ReplicaHistoryFile as _};
 use quorate_server::listen::Listener;
 use quorate_server::state::Degradation;
 use quorate_server::{self as server, Listeners, Options, Server, ServerError};

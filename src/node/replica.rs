@@ -2,7 +2,9 @@
 //! main daemon) through the Redis that they share. It runs no Raft, takes no leases and has no disk.
 
 use super::error::NodeError;
-use super::health::{CauseTracker, ENFORCEMENT, STORE_FAILURE_DEGRADES_AFTER, NO_QUORUM_DEGRADES_AFTER, unreachable_shards};
+use super::health::{
+    CauseTracker, ENFORCEMENT, NO_QUORUM_DEGRADES_AFTER, STORE_FAILURE_DEGRADES_AFTER, unreachable_shards,
+};
 use super::parts::NodeParts;
 use super::tasks::Tasks;
 use quorate_quota::amount::Micros;
@@ -102,7 +104,11 @@ impl Replica {
             let found = lacks_leases.then(|| NO_LEASES.to_owned());
             let degraded = [
                 no_leases.update(Degradation::QUORUM, NO_QUORUM_DEGRADES_AFTER, found),
-                away.update(ENFORCEMENT, STORE_FAILURE_DEGRADES_AFTER, unreachable_shards(&self.store.health())),
+                away.update(
+                    ENFORCEMENT,
+                    STORE_FAILURE_DEGRADES_AFTER,
+                    unreachable_shards(&self.store.health()),
+                ),
             ];
             self.parts.set_degraded(degraded.into_iter().flatten().collect());
             tokio::select! {

@@ -26,7 +26,8 @@ pub fn own_clock(core: &Core) -> Option<ClockState> {
 
 /// A warning if this region's wall clock is far from cluster time.
 pub fn warning(own: Option<ClockState>) -> Option<String> {
-    let offset = own.map(|own| own.offset_ms).filter(|ms| ms.saturating_abs() > CLOCK_MISMATCH_MIN.ceil_millis())?;
+    let offset =
+        own.map(|own| own.offset_ms).filter(|ms| ms.saturating_abs() > CLOCK_MISMATCH_MIN.ceil_millis())?;
     Some(format!(
         "this region's wall clock differs from cluster time ({}); see docs/runbooks.md#quorateclockoff",
         offset_text(offset)

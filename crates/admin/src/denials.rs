@@ -13,8 +13,8 @@ mod hour;
 
 pub use erasure::was_just_erased;
 pub use history::{
-    CustomerDenialTotal, DenialHistory, DenialSpan, DenialSpans, DENIALS_KEPT_MINUTES, DENIALS_RANKED_MINUTES,
-    hour_and_minute,
+    CustomerDenialTotal, DENIALS_KEPT_MINUTES, DENIALS_RANKED_MINUTES, DenialHistory, DenialSpan,
+    DenialSpans, hour_and_minute,
 };
 pub use hour::MINUTES;
 

@@ -31,8 +31,9 @@ pub(super) fn check(nodes: &[YamlNode], policies: &[Option<Policy>], errors: &mu
                 }
                 *quotas += 1;
                 (*quotas > QUOTAS_PER_CREDIT_MAX).then(|| {
-                    let problem =
-                        format!("`then` names `{name}`, which pays for {QUOTAS_PER_CREDIT_MAX} quotas already");
+                    let problem = format!(
+                        "`then` names `{name}`, which pays for {QUOTAS_PER_CREDIT_MAX} quotas already"
+                    );
                     (problem, "remove it; this quota then limits what credit pays for too".into())
                 })
             }),

@@ -32,7 +32,8 @@ fn unit(node: &YamlNode, errors: &mut Diagnostics) -> Option<Denomination> {
 
 fn symbol(text: &str) -> Result<Arc<str>, ValueError> {
     // Any of these would read as a part of the number beside it.
-    let confuses = |c: char| c.is_numeric() || c.is_whitespace() || "+-.,/".contains(c) || is_deceptive_char(c);
+    let confuses =
+        |c: char| c.is_numeric() || c.is_whitespace() || "+-.,/".contains(c) || is_deceptive_char(c);
     if text.contains(confuses) || !(1..=SYMBOL_CHARS_MAX).contains(&text.chars().count()) {
         let hint = format!(
             "write one such as `$` or `EUR`: up to {SYMBOL_CHARS_MAX} characters, \

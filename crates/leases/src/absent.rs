@@ -78,11 +78,8 @@ impl AbsentLevels {
         let before = std::mem::take(&mut self.by_policy);
         let version =
             self.stored_note.as_ref().map_or(0, |stored_note| stored_note.version).max(pool.version());
-        let mut note = AbsentLevelsNote {
-            upgraded_at: Some(self.upgraded_at),
-            version,
-            ..AbsentLevelsNote::default()
-        };
+        let mut note =
+            AbsentLevelsNote { upgraded_at: Some(self.upgraded_at), version, ..AbsentLevelsNote::default() };
         let (dataset_origin, now) = (store.dataset_origin(), store.now());
         // The note may name a later policy version than the pool, if a restart has lost changes. Under those
         // changes, the keys of used buckets may have expired early.

@@ -158,7 +158,8 @@ impl BorrowedBucket {
     /// Tells the limiter how many tokens the region could get.
     pub fn publish_pool_level(&self, pool: &Pool, raft_time: Micros, me: RegionId) {
         let BucketDemand { policy, bucket, window, .. } = *self.demand;
-        if let Some(reach) = pool.reach_with_known_capacity((policy, bucket, KnownCapacity::only(window)), raft_time, me)
+        if let Some(reach) =
+            pool.reach_with_known_capacity((policy, bucket, KnownCapacity::only(window)), raft_time, me)
         {
             self.demand.set_reach(reach);
         }
@@ -262,7 +263,8 @@ impl Borrowed {
                 .record(bucket, me)
                 .is_some_and(|own| own.push > 0 && (own.is_allotment() || own.turn_end().is_some()));
             if (is_claimed || is_pushed)
-                && let Some(tracked) = self.track_without_local_demand(region.core(), &pool, me, (policy, bucket), now)
+                && let Some(tracked) =
+                    self.track_without_local_demand(region.core(), &pool, me, (policy, bucket), now)
                 && is_pushed
             {
                 tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);

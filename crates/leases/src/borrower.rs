@@ -229,7 +229,10 @@ impl Borrower {
             is_used_since_request: self.is_used_since_request(),
             denying_for,
             denial_times: self.denials.as_ref().and_then(|denials| Some((denials.since?, denials.last_at))),
-            persistent_retry_cost: self.denials.as_ref().and_then(|denials| denials.persistent_retry_cost(state.now)),
+            persistent_retry_cost: self
+                .denials
+                .as_ref()
+                .and_then(|denials| denials.persistent_retry_cost(state.now)),
             retry: self.retry(state.now),
             busy_for: self
                 .denials
@@ -451,7 +454,8 @@ impl Borrower {
     /// Whether callers may have spent or refunded what the pool has not heard of.
     #[must_use]
     pub fn may_have_unreported(&self) -> bool {
-        let is_unreported = self.unanswered().is_some() || self.exchange.cost_waiting_at_request().is_positive();
+        let is_unreported =
+            self.unanswered().is_some() || self.exchange.cost_waiting_at_request().is_positive();
         self.doubts_level || self.is_used_since_request() || is_unreported
     }
 

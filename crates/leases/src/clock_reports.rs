@@ -4,7 +4,7 @@
 
 use quorate_clock as clock;
 use quorate_limiter::cluster_time::Anchor;
-use quorate_pool::{LEVEL_EXACT_SINGLE_REGION, ClockReport, Op};
+use quorate_pool::{ClockReport, LEVEL_EXACT_SINGLE_REGION, Op};
 use quorate_quota::amount::Micros;
 use quorate_raft::Log;
 use quorate_region::Region;

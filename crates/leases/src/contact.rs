@@ -41,7 +41,8 @@ pub(super) struct LogContact {
     in_flight: Vec<Micros>,
     /// When a proposal was last found to be late.
     late: LastOccurrence,
-    /// A lease request has ended without an answer, and [`Self::finds_late_proposal`] has not reported that yet.
+    /// A lease request has ended without an answer, and [`Self::finds_late_proposal`] has not reported that
+    /// yet.
     has_lost_request: bool,
     term: Option<u64>,
     /// After an orderly change of leader, the wait for an answer counts only from this time.

@@ -40,7 +40,8 @@ impl LeaseResumption {
         }
         self.0 = Some(epoch);
         for (bucket, policy) in pool.resumable_leases(me) {
-            let Some(tracked) = borrowed.track_without_local_demand(region.core(), &pool, me, (policy, bucket), now)
+            let Some(tracked) =
+                borrowed.track_without_local_demand(region.core(), &pool, me, (policy, bucket), now)
             else {
                 continue;
             };

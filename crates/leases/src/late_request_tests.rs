@@ -2,7 +2,9 @@
 //! on a pool and two stores. The limit is 100/s with a burst of 100, and has no reserves.
 
 use quorate_fixtures::cluster::{A, B, BUCKET, apply, limit, live_cluster_of, rate_ops, request};
-use quorate_pool::{FEATURE_LEVEL, LeaseRequest, LEVEL_REQUEST_INCARNATIONS, Op, Pool, RegionId, RenewLiveness};
+use quorate_pool::{
+    FEATURE_LEVEL, LEVEL_REQUEST_INCARNATIONS, LeaseRequest, Op, Pool, RegionId, RenewLiveness,
+};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{AbsentBucket, DebtRule, Lease, LeaseEnd, ReserveShape, ShrinkTarget};
 use quorate_store::memory::MemoryStore;

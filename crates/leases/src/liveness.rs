@@ -35,7 +35,8 @@ pub(super) struct LivenessRenewals {
 
 impl LivenessRenewals {
     pub(super) fn new(length: Micros) -> Self {
-        let (unanswered, proposed_at, stored, write_at, leases_doubted_before, renewed_at) = Default::default();
+        let (unanswered, proposed_at, stored, write_at, leases_doubted_before, renewed_at) =
+            Default::default();
         Self { length, unanswered, proposed_at, stored, write_at, leases_doubted_before, renewed_at }
     }
 

@@ -76,9 +76,13 @@ impl LedgerMemory {
             Tenant::Stranger => false,
             Tenant::Customer => true,
             Tenant::FurtherKey(customer) => {
-                let size = if self.percent < 200 { pool.ledgers().count() / LEDGERS_PER_EXTRA_LEDGER } else { 0 };
-                let lasts =
-                    tracked.demand.window.zip(time).map_or(EXTRA_LEDGER_COUNTS_FOR, |(window, now)| window.end - now);
+                let size =
+                    if self.percent < 200 { pool.ledgers().count() / LEDGERS_PER_EXTRA_LEDGER } else { 0 };
+                let lasts = tracked
+                    .demand
+                    .window
+                    .zip(time)
+                    .map_or(EXTRA_LEDGER_COUNTS_FOR, |(window, now)| window.end - now);
                 tracked.has_room =
                     self.beyond_cap.take((customer, policy), size, lasts, clock::now()).is_ok();
                 tracked.has_room

@@ -450,8 +450,13 @@ impl DueReset {
             && self.correction.is_some()
             && pool.leases_rate(self.policy)
             && let Some(me) = region.id()
-            && let Some(tracked) =
-                borrowed.track_without_local_demand(region.core(), &pool, me, (self.policy, self.bucket), clock::now())
+            && let Some(tracked) = borrowed.track_without_local_demand(
+                region.core(),
+                &pool,
+                me,
+                (self.policy, self.bucket),
+                clock::now(),
+            )
         {
             tracked.borrower.add_refund(overflow);
         }
@@ -486,8 +491,13 @@ impl DueReset {
             |me: RegionId| region.pool().lease(key, me).is_some_and(|own| own.tied_incarnation().is_some());
         if let Some(me) = region.id().filter(|me| slides || has_lease(*me)) {
             // The pool's record no longer shows what the region has.
-            let tracked =
-                borrowed.track_without_local_demand(region.core(), &region.pool(), me, (self.policy, key), clock::now());
+            let tracked = borrowed.track_without_local_demand(
+                region.core(),
+                &region.pool(),
+                me,
+                (self.policy, key),
+                clock::now(),
+            );
             if let Some(tracked) = tracked.filter(|_| slides || self.correction.is_some()) {
                 tracked.borrower.schedule_maintenance(MaintenanceRequest::Renew);
             }

@@ -323,8 +323,15 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
             let plans = {
                 let (pool, rtt, leases_doubted_before) =
                     (region.pool(), self.installer.rtt(), self.liveness.leases_doubted_before());
-                let planner =
-                    BatchPlanner::new(region, &pool, &self.resets, &self.memory, rtt, leases_doubted_before, now);
+                let planner = BatchPlanner::new(
+                    region,
+                    &pool,
+                    &self.resets,
+                    &self.memory,
+                    rtt,
+                    leases_doubted_before,
+                    now,
+                );
                 planner.plan(&mut self.borrowed, batch)
             };
             if !plans.is_empty() {
@@ -341,8 +348,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
     /// Whether the region is cut off: its proposals get no answer, or its copy of the pool is stale.
     fn finds_outage(&self, now: Micros) -> bool {
         let is_silent = self.proposals.contact().cut_off_at().is_some_and(|at| at <= now);
-        let is_partitioned =
-            self.region.core().link().is_pool_stale() && !self.last_without_policies.is_within(FOUNDING_GRACE, now);
+        let is_partitioned = self.region.core().link().is_pool_stale()
+            && !self.last_without_policies.is_within(FOUNDING_GRACE, now);
         self.policies.version() > 0 && (is_silent || is_partitioned)
     }
 
@@ -526,7 +533,8 @@ impl<L: Log, S: RegionStore> LeaseLoop<L, S> {
         if self.progress.borrow().epoch != epoch {
             self.borrowed.restart(clock::now());
         }
-        let spend_until = self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + REPLICA_GATE_LIFETIME_MAX);
+        let spend_until =
+            self.liveness.renewed_at().map_or(Micros::ZERO, |at| at + REPLICA_GATE_LIFETIME_MAX);
         let is_slow = self.proposals.contact().is_slow(clock::now());
         let next = LoopProgress {
             policies,

@@ -109,12 +109,15 @@ impl Joining {
         let ((me, _), session, store) = (region.joined()?, region.session()?, region.store());
         let known = {
             let pool = region.pool();
-            (pool.cluster().can_lease() && pool.cluster().knows_dataset(me) && !self.awaits_marking_buckets_full(region))
-                .then(|| pool.cluster().gaps(me))?
+            (pool.cluster().can_lease()
+                && pool.cluster().knows_dataset(me)
+                && !self.awaits_marking_buckets_full(region))
+            .then(|| pool.cluster().gaps(me))?
         };
         let (origin, time) = (store.dataset_origin(), cluster_time(region, me, now)?);
         let starts_in = origin.start - store.now();
-        let lost_until = || region.core().time().latest_lost_window_start(now + starts_in).unwrap_or(time + starts_in);
+        let lost_until =
+            || region.core().time().latest_lost_window_start(now + starts_in).unwrap_or(time + starts_in);
         let until = known.map_or_else(|| (!origin.full).then(lost_until), |known| known.store);
         // A standby has no accounts of `split` quotas, so it keeps what the pool knows of them.
         let accounts = store.accounts_coverage().or(known.map(|known| (known.accounts, known.has_advances)));

@@ -103,7 +103,9 @@ impl Sweep {
         }
         let is_lowered = self.reductions != pool.customer_reductions() && !planted(Bug::ReductionNotSearched);
         let returns = pool.cluster().returns();
-        if returns != self.region_returns && !pool.policies().any(|view| view.policy.reuses_away_regions_parts()) {
+        if returns != self.region_returns
+            && !pool.policies().any(|view| view.policy.reuses_away_regions_parts())
+        {
             self.region_returns = returns;
         }
         let is_back = self.region_returns != returns;
@@ -201,7 +203,10 @@ impl Sweep {
                 self.fitting = None;
             }
             // Pause longer between passes, so that one pass's answers are in before the next.
-            (MaintenanceRequest::Renew, if self.after.is_some() { STEP_GAP_WHILE_SHRINKING } else { GAP_SHORT_OF_MEMORY })
+            (
+                MaintenanceRequest::Renew,
+                if self.after.is_some() { STEP_GAP_WHILE_SHRINKING } else { GAP_SHORT_OF_MEMORY },
+            )
         } else if is_short_of_memory {
             // A customer's own lease is returned only if it would be without the lack of memory too.
             leases.retain(|(bucket, lease)| {

@@ -246,7 +246,11 @@ fn may_wait(report: &mut BacklogCall) -> bool {
 
 /// Whether the report refunds more than the store shows as spent. The store would drop that part, although
 /// the original charge may still be in another daemon's backlog.
-async fn refund_precedes_charge(core: &Core, store: &impl Store, report: &BacklogCall) -> Result<bool, StoreError> {
+async fn refund_precedes_charge(
+    core: &Core,
+    store: &impl Store,
+    report: &BacklogCall,
+) -> Result<bool, StoreError> {
     if report.refunds().next().is_none() || !core.replicas().are_expected() {
         return Ok(false);
     }

@@ -451,8 +451,10 @@ fn finding_of_quota(
     // those tokens. So try only smaller amounts.
     let is_untried = |tokens: &Tokens| *tokens < quota.cost() && findings.attempts < ATTEMPTS_MAX;
     let anywhere = share(tokens_left(order, views, at));
-    let payable =
-        judge::payable_token_estimates(quota, &views[at]).into_iter().map(share).map(|tokens| tokens.min(anywhere));
+    let payable = judge::payable_token_estimates(quota, &views[at])
+        .into_iter()
+        .map(share)
+        .map(|tokens| tokens.min(anywhere));
     let mut untried = payable.skip(usize::from(!is_over)).filter(is_untried);
     let tokens = untried.next().filter(|_| !is_over || is_untried(&anywhere)).unwrap_or_default();
     let suffices = |tokens: Tokens| {

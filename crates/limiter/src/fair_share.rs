@@ -7,7 +7,7 @@
 use super::state::shares::SharedBucket;
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::Overdraw;
-use quorate_quota::policy::{Floor, TenantInClass, Sharing};
+use quorate_quota::policy::{Floor, Sharing, TenantInClass};
 use std::sync::Arc;
 
 /// Whether a request's bucket is paused, or is shared by `yield` or `fair_by`.

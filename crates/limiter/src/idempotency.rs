@@ -21,7 +21,7 @@ use quorate_quota::customers::CustomerId;
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::{CHARGES_MAX, Matched, MatchedPrice, Request, RequestError, bucket_id};
 use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptOutcome, ReceiptStep,
+    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptOutcome, ReceiptRetention, ReceiptStep,
 };
 use std::sync::Arc;
 
@@ -308,7 +308,11 @@ fn receipt_shard_owner(charges: &[LineCharge<'_>]) -> ReceiptCustomer {
     let customer = |charge: &LineCharge<'_>| {
         charge.policy.policy.plans.as_ref().map(|_| CustomerId::in_bucket(charge.name))
     };
-    if charges.len() < CHARGES_MAX { ReceiptCustomer::of(stored.map(customer)) } else { ReceiptCustomer::None }
+    if charges.len() < CHARGES_MAX {
+        ReceiptCustomer::of(stored.map(customer))
+    } else {
+        ReceiptCustomer::None
+    }
 }
 
 /// Checks that a request whose id was `found` is a valid retry. `takes_any_age` skips the age check. It is

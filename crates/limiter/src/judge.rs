@@ -24,5 +24,5 @@ mod verdicts;
 mod view;
 
 pub use funds::Funds;
-pub use verdicts::{excused_lines, funds_of, quota_tokens_left, payable_token_estimates, verdict_of};
+pub use verdicts::{excused_lines, funds_of, payable_token_estimates, quota_tokens_left, verdict_of};
 pub use view::{BucketLosses, View};

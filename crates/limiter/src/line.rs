@@ -7,7 +7,7 @@
 //! sliding window. A *permit* is one slot of a concurrency limit.
 
 use super::charge::{ChargeKind, ChargeRule, LineCharge};
-use super::fair_share::{FairShare, RequestFloor, Paused, SharingState};
+use super::fair_share::{FairShare, Paused, RequestFloor, SharingState};
 use super::state::demand::BucketDemand;
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::{EXACT_MAX, Overdraw};
@@ -356,7 +356,8 @@ impl<'a> Line<'a> {
     /// The tokens that the charge must leave in the region's store for other classes and tenants, going by
     /// the store's last answer.
     pub fn kept_in_store(&self) -> Tokens {
-        let in_store = |kept: &RequestFloor| kept.in_store(self.stored.map_or(Tokens::ZERO, |stored| stored.cap));
+        let in_store =
+            |kept: &RequestFloor| kept.in_store(self.stored.map_or(Tokens::ZERO, |stored| stored.cap));
         self.kept_back().map_or(Tokens::ZERO, in_store)
     }
 

@@ -88,7 +88,11 @@ fn costs(
     for shared in receipt.estimates.chunk_by(shares_cost) {
         for estimate in shared {
             let stays = is_final || has_names && !estimate.is_named;
-            let kept = if stays { paid_by_plan_and_credit(shared).into_iter().fold(0, i64::saturating_add) } else { 0 };
+            let kept = if stays {
+                paid_by_plan_and_credit(shared).into_iter().fold(0, i64::saturating_add)
+            } else {
+                0
+            };
             let policy = active.policy(estimate.policy).filter(|of| of.policy.window_period().is_some());
             costs.extend(policy.map(|of| (estimate.name, reported.of(&of.policy, estimate).unwrap_or(kept))));
         }

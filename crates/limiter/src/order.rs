@@ -154,8 +154,8 @@ impl<'a> Order<'a> {
         (1..self.lines.len()).filter(|at| self.lines[*at].is_credit()).map(payers).collect()
     }
 
-    /// The plans whose credit [will pay any debt](super::charge::Portion::covers_quota_debt) that this order leaves
-    /// on their quotas.
+    /// The plans whose credit [will pay any debt](super::charge::Portion::covers_quota_debt) that this order
+    /// leaves on their quotas.
     pub fn plans_covered_by_credit(&self) -> impl Iterator<Item = Payers> {
         self.with_credit().into_iter().filter(|payers| self.lines[payers.credit].covers_quota_debt())
     }
@@ -199,7 +199,10 @@ impl<'a> Order<'a> {
 
     /// Whether the lines have the answer of the region's store.
     pub fn is_answered(&self) -> bool {
-        matches!(self.outcome, OrderOutcome::Admitted | OrderOutcome::Denied | OrderOutcome::DeniedWithoutRetry)
+        matches!(
+            self.outcome,
+            OrderOutcome::Admitted | OrderOutcome::Denied | OrderOutcome::DeniedWithoutRetry
+        )
     }
 
     pub fn is_store_down(&self) -> bool {
@@ -231,6 +234,7 @@ impl<'a> Order<'a> {
         let is_open =
             |line: &Line<'_>| line.policy.policy.shadow || line.policy.policy.on_store_failure.allows();
         let paying = || self.lines.iter().filter(|line| !line.is_idle());
-        paying().any(|line| line.is_allow_and_count()) && paying().filter(|line| line.is_stored()).all(is_open)
+        paying().any(|line| line.is_allow_and_count())
+            && paying().filter(|line| line.is_stored()).all(is_open)
     }
 }

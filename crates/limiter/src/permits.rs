@@ -162,8 +162,8 @@ pub(super) async fn release<S: Store>(core: &Core, store: &S, token: &str) -> Re
     }
     let results = send(core, store, &updates).await?;
     let mut enforced = answered(&updates, &results).filter(|(update, _)| !update.shadow).peekable();
-    let gone =
-        enforced.peek().is_some() && enforced.all(|(update, result)| !result.fits && !update.store_may_lack_permits);
+    let gone = enforced.peek().is_some()
+        && enforced.all(|(update, result)| !result.fits && !update.store_may_lack_permits);
     if gone { Err(PermitError::Unknown) } else { Ok(()) }
 }
 
@@ -223,7 +223,8 @@ fn updates_of(
             wait,
             is_pooled: policy.pooled,
             allowance_alone,
-            store_may_lack_permits: policy.policy.counts_permits_later() && (token.is_uncounted || may_be_lost()),
+            store_may_lack_permits: policy.policy.counts_permits_later()
+                && (token.is_uncounted || may_be_lost()),
         })
     };
     Ok(token.entries.iter().filter_map(update).collect())

@@ -13,7 +13,8 @@ use super::open_estimates;
 use super::order::{EstimateStep, Order, OrderStep};
 use super::policy::active::ActivePolicies;
 use super::receipt::{
-    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, paid_by_plan_and_credit, shares_cost,
+    ActualCosts, Estimate, EstimateRole, Receipt, SettleError, Settlement, digest, paid_by_plan_and_credit,
+    shares_cost,
 };
 use super::state::Core;
 use super::state::backlog::Deferral;
@@ -26,7 +27,7 @@ use quorate_quota::matching::{ChargeLimit, MatchedCharge};
 use quorate_quota::usage::{PaidQuotaWindow, Payer};
 use quorate_quota::verdict::Verdict;
 use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptRetention, ReceiptOutcome, ReceiptStep, Store, StoreError,
+    FoundReceipt, ReceiptAction, ReceiptOutcome, ReceiptRetention, ReceiptStep, Store, StoreError,
 };
 use std::sync::Arc;
 
@@ -167,7 +168,9 @@ async fn defer_and_record(
     let found = match deferred::settle(core, store, order, step) {
         Deferral::Remembered(found) => Some(found),
         _ if order.is_store_down() => return Err(SettleError::Unavailable),
-        _ if order.receipt == Some(ReceiptOutcome::Absent) && lost_receipts::is_receipt_loss_likely(core, store) => {
+        _ if order.receipt == Some(ReceiptOutcome::Absent)
+            && lost_receipts::is_receipt_loss_likely(core, store) =>
+        {
             Box::pin(without_receipt(core, store, order, step)).await?
         }
         _ => order.receipt,
@@ -284,7 +287,8 @@ fn join_credit<'a>(
     credit: &mut LineCharge<'a>,
 ) -> bool {
     if credit.cost() != Tokens::ZERO {
-        let as_estimated = found.iter().map(|(quota, size)| Some(PaidQuotaWindow { size: *size, ..quota.clone()? }));
+        let as_estimated =
+            found.iter().map(|(quota, size)| Some(PaidQuotaWindow { size: *size, ..quota.clone()? }));
         credit.advance =
             sources::advance(quotas.iter().zip(as_estimated), credit, core.receipt_limits().lifetime);
     }

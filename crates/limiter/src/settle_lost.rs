@@ -29,7 +29,9 @@ pub async fn settle(
     let has_other_costs =
         matches!(refunded, Some(ReceiptOutcome::Found(FoundReceipt { is_same: false, .. })));
     let rest = Vec::from_iter(
-        lines.iter().filter_map(|line| lost_receipts::charge_left_after_refund(line, origin, refunded.is_some())),
+        lines
+            .iter()
+            .filter_map(|line| lost_receipts::charge_left_after_refund(line, origin, refunded.is_some())),
     );
     if has_other_costs || rest.is_empty() {
         return Ok(refunded);

@@ -97,8 +97,8 @@ use quorate_quota::policy::RegionName;
 use quorate_quota::redaction::Redaction;
 use quorate_store::memory::MemoryStore;
 use quorate_store::{
-    ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep, Store, StoreError,
-    TakenCharge,
+    ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptLimits, ReceiptRetention, ReceiptStep, Store,
+    StoreError, TakenCharge,
 };
 use quorate_telemetry::Metrics;
 use std::sync::Arc;

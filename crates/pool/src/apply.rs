@@ -31,7 +31,8 @@ pub(crate) use self::pauses::PauseList;
 use super::Pool;
 use super::compression;
 use super::entry::{
-    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, Op, PolicyOutcome, UsageReportOrigin, ResetRefusal,
+    Applied, ChangeNote, ClockReport, CustomerRefusal, Entry, Op, PolicyOutcome, ResetRefusal,
+    UsageReportOrigin,
 };
 use super::members::MemberPhase;
 use super::usage::USAGE_ROWS_MAX;

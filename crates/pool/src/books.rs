@@ -122,11 +122,17 @@ impl Books {
         self.gaps_accepted.insert(policy, now);
     }
 
-    fn entry(&mut self, WindowAccount { policy, bucket, end }: WindowAccount) -> &mut BucketBalanceAdjustment {
+    fn entry(
+        &mut self,
+        WindowAccount { policy, bucket, end }: WindowAccount,
+    ) -> &mut BucketBalanceAdjustment {
         if self.entries.get(&bucket).is_none() {
             self.ending.insert_cow((end, bucket), ());
         }
-        self.entries.get_or_insert_cow(bucket, || BucketBalanceAdjustment { policy, ..BucketBalanceAdjustment::default() })
+        self.entries.get_or_insert_cow(bucket, || BucketBalanceAdjustment {
+            policy,
+            ..BucketBalanceAdjustment::default()
+        })
     }
 
     /// Drops windows that have ended by cluster time `now`.

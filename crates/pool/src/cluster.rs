@@ -10,7 +10,7 @@
 
 mod wire;
 
-use super::cluster_time::{RegionClocksAhead, ClockSample, WallClocks};
+use super::cluster_time::{ClockSample, RegionClocksAhead, WallClocks};
 use super::datasets::{DatasetGapsAndOffers, Datasets};
 use super::entry::{Applied, Gaps, Join, LeaseRequest, OfferDataset, RegionId, TakeOver};
 use super::ledger::Ledger;

@@ -211,7 +211,11 @@ impl CustomerTable {
     }
 
     /// Whether this top-up has been made before.
-    pub(super) fn has_applied_top_up(&self, top_up: &TopUp, direction: TopUpKind) -> Result<bool, CustomerRefusal> {
+    pub(super) fn has_applied_top_up(
+        &self,
+        top_up: &TopUp,
+        direction: TopUpKind,
+    ) -> Result<bool, CustomerRefusal> {
         self.remembers(receipt(top_up), direction.signed(top_up.amount))
     }
 

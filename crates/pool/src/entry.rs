@@ -20,10 +20,10 @@ mod recovery;
 
 pub use super::legacy::loans::LendReserve;
 pub use super::legacy::ops::LegacyOp;
-pub use books::{AdvanceReport, Reconcile, BucketToReconcile};
+pub use books::{AdvanceReport, BucketToReconcile, Reconcile};
 pub use customers::{
-    Counted, CustomerChange, CustomerRefusal, UsageReportOrigin, Resize, Restart, SetCustomers, TopUp, TopUpKind,
-    UsageCount, UsageReport,
+    Counted, CustomerChange, CustomerRefusal, Resize, Restart, SetCustomers, TopUp, TopUpKind, UsageCount,
+    UsageReport, UsageReportOrigin,
 };
 pub use erasures::{ConfirmErasures, Erase};
 pub use estimates::EstimateReport;

@@ -35,7 +35,10 @@ impl Expiries {
         self.balances.get(&key(bucket))
     }
 
-    pub(super) fn of_customer(&self, customer: CustomerId) -> impl Iterator<Item = (BucketId, &ExpiringCredit)> {
+    pub(super) fn of_customer(
+        &self,
+        customer: CustomerId,
+    ) -> impl Iterator<Item = (BucketId, &ExpiringCredit)> {
         let all = (customer, FIRST)..=(customer, BucketId([u8::MAX; 16]));
         self.balances.range(all).map(|((_, bucket), credit)| (*bucket, credit))
     }

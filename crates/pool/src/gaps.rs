@@ -288,7 +288,11 @@ impl UsageGaps {
     }
 
     /// The policies that have stopped counting usage in this `place` at or after the cluster time `since`.
-    pub(super) fn policies_formerly_counted_in(&self, place: UsageLocation, since: Micros) -> impl Iterator<Item = &Arc<str>> {
+    pub(super) fn policies_formerly_counted_in(
+        &self,
+        place: UsageLocation,
+        since: Micros,
+    ) -> impl Iterator<Item = &Arc<str>> {
         let former = self.former.iter().filter(move |((_, of), until)| *of == place && since <= **until);
         former.map(|((name, _), _)| name)
     }
@@ -300,7 +304,12 @@ impl UsageGaps {
 
     /// Records that a policy stops counting usage in the store or in backlogs at cluster time `now`. No new
     /// gap begins before `final_until`, so older records may be dropped.
-    pub(super) fn note_usage_counting_stopped(&mut self, key: (Arc<str>, UsageLocation), now: Micros, final_until: Micros) {
+    pub(super) fn note_usage_counting_stopped(
+        &mut self,
+        key: (Arc<str>, UsageLocation),
+        now: Micros,
+        final_until: Micros,
+    ) {
         let former = Arc::make_mut(&mut self.former);
         if former.len() >= FORMER_MAX {
             let oldest = former.values().copied().min().unwrap_or_default();

@@ -55,7 +55,10 @@ impl Histories {
     }
 
     /// The changes to the customer, oldest first, each with who made it and why.
-    pub(super) fn of(&self, customer: CustomerId) -> impl Iterator<Item = (&CustomerHistoryEvent, &ChangeNote)> {
+    pub(super) fn of(
+        &self,
+        customer: CustomerId,
+    ) -> impl Iterator<Item = (&CustomerHistoryEvent, &ChangeNote)> {
         let entries = self.entries.range((customer, 0)..=(customer, u64::MAX));
         entries.filter_map(|(_, (change, note))| Some((change, &*self.notes.get(note)?.0)))
     }

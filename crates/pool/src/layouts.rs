@@ -54,7 +54,9 @@ impl PolicyLayouts {
     pub(super) fn settle_windows(&mut self, policies: &Policies, furthest: Option<Micros>) {
         self.0.retain(|id, _| policies.slot(*id).is_some());
         if let Some(furthest) = furthest.filter(|_| policies.is_settled()) {
-            self.0.values_mut().for_each(|layouts| layouts.settle_windows(latest_usable_window_start(furthest) + Micros(1)));
+            self.0
+                .values_mut()
+                .for_each(|layouts| layouts.settle_windows(latest_usable_window_start(furthest) + Micros(1)));
         }
     }
 

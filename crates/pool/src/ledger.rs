@@ -109,7 +109,8 @@ impl Ledger {
                     record.end();
                 }
                 if let Some(orphan) = record.extra.orphan().filter(|orphan| orphan.until <= end) {
-                    let is_missed = orphan.rate.is_positive() && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES;
+                    let is_missed =
+                        orphan.rate.is_positive() && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES;
                     record.extra.set_orphan(orphan.rest().or(is_missed.then(|| OrphanedLease::marker(end))));
                 }
             }

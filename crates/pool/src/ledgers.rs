@@ -22,11 +22,11 @@ use quorate_quota::calendar::Window;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The most buckets with a ledger, below the feature level [`LEVEL_ROOM_FOR_CUSTOMERS`]. For further buckets the pool
-/// refuses lease requests, and regions use only their reserves.
+/// The most buckets with a ledger, below the feature level [`LEVEL_ROOM_FOR_CUSTOMERS`]. For further buckets
+/// the pool refuses lease requests, and regions use only their reserves.
 pub const BUCKETS_MAX: usize = 4_000_000;
-/// The two caps on the number of ledgers from feature level `LEVEL_ROOM_FOR_CUSTOMERS` on. Beyond the first, regions
-/// request no ledger for a free user. Beyond the second, the pool refuses every new ledger.
+/// The two caps on the number of ledgers from feature level `LEVEL_ROOM_FOR_CUSTOMERS` on. Beyond the first,
+/// regions request no ledger for a free user. Beyond the second, the pool refuses every new ledger.
 const LEDGERS_MAX: (usize, usize) = (20_000_000, 24_000_000);
 
 /// The cap on ledgers for free users, and the cap including those of customers.
@@ -111,7 +111,8 @@ impl Ledgers {
     ) -> Option<(PoolCapacity<'a>, &mut Ledger)> {
         let capacity = limits.capacity(cluster, policy, bucket, window.map(|window| window.start))?;
         if !self.buckets.contains_key(&bucket) {
-            let is_early = cluster.feature_level() >= LEVEL_KEEPS_POOL_TOKENS && capacity.slot.grants_after_settling();
+            let is_early =
+                cluster.feature_level() >= LEVEL_KEEPS_POOL_TOKENS && capacity.slot.grants_after_settling();
             if is_early && window.is_none() || self.buckets.len() >= ledger_caps(cluster).1 {
                 return None;
             }

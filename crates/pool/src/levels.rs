@@ -3,8 +3,8 @@
 
 use super::compression::expand;
 use super::entry::{
-    LEVEL_EXACT_SINGLE_REGION, LEVEL_USAGE_RECONCILIATION, LEVEL_SLIDING_LEASES, LEVEL_DEFAULT_OVERSHOOT, Op, LEVEL_SAFE_DEFAULTS,
-    LEVEL_ON_PARTITION, LEVEL_FAIR_SHARING,
+    LEVEL_DEFAULT_OVERSHOOT, LEVEL_EXACT_SINGLE_REGION, LEVEL_FAIR_SHARING, LEVEL_ON_PARTITION,
+    LEVEL_SAFE_DEFAULTS, LEVEL_SLIDING_LEASES, LEVEL_USAGE_RECONCILIATION, Op,
 };
 use super::legacy::declared::released_level_of;
 use quorate_quota::policy::{LimitOverride, Mode, OnStoreFailure, Policy};
@@ -33,7 +33,10 @@ impl Op {
 pub(super) fn feature_level_of_policies(policies: &[Policy]) -> u32 {
     let mut credits = BTreeSet::new();
     let shares_credit = policies.iter().filter_map(|quota| quota.then.as_ref()).any(|of| !credits.insert(of));
-    policies.iter().map(feature_level_of).fold(if shares_credit { LEVEL_USAGE_RECONCILIATION } else { 1 }, u32::max)
+    policies
+        .iter()
+        .map(feature_level_of)
+        .fold(if shares_credit { LEVEL_USAGE_RECONCILIATION } else { 1 }, u32::max)
 }
 
 /// The feature level that a member needs to enforce this policy.

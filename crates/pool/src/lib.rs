@@ -94,26 +94,28 @@ pub use credit_statements::{CreditAccount, CreditMonth, CreditStatements, MONTHS
 pub use customers::{CUSTOMERS_MAX, CustomerEvent, CustomerEventKind, OVERRIDES_MAX, TOP_UPS_MAX};
 pub use dated::{EXPIRY_DATES_MAX, ExpiringCredit, ExpiringCreditPart, ExpiryStage};
 pub use demand_mix::{
-    ClassSample, DemandMix, DemandMixPart, MIX_PARTS_MAX, RegionDemand, ShareSample, Tenants, keeps_to_fair_rate_share,
+    ClassSample, DemandMix, DemandMixPart, MIX_PARTS_MAX, RegionDemand, ShareSample, Tenants,
+    keeps_to_fair_rate_share,
 };
 pub use entry::{
-    Ack, AckKept, AddRegion, AdvanceReport, Applied, LEVEL_EXACT_SINGLE_REGION, ChangeNote, ClockReport, Counted,
-    CustomerChange, CustomerRefusal, DescribeDataset, LEVEL_EXPLAINS_SHORTAGES, Entry, EstimateReport,
-    FEATURE_LEVEL, FollowGateway, GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, LEVEL_OPEN_ESTIMATES,
-    Join, LEVEL_USAGE_RECONCILIATION, LEVEL_ROOM_FOR_CUSTOMERS, LEVEL_LIVENESS_LEASES, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
-    LEVEL_REQUEST_INCARNATIONS, NameDataset, LEVEL_DEFAULT_OVERSHOOT, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN,
-    PolicyOutcome, LEVEL_RECOVERS_LOST_TOKENS, RateRequest, TokenLeaseOptions, Reconcile, BucketToReconcile, Recounted, RegionId,
-    RemoveRegion, RenewLiveness, ReplicaUsageOutcome, UsageReportOrigin, ResetBucket, ResetNote, ResetRefusal, Resize,
-    Restart, LEVEL_SAFE_DEFAULTS, LEVEL_ON_PARTITION, SetBack, SetBucket, SetCustomers, SetPolicies,
-    SlotRequest, Stamp, StandingAllotmentRequest, TakeOver, TakeReset, TopUp, TopUpKind, TurnBooking, UsageCount,
-    UsageReport, WindowLeaseRequest,
+    Ack, AckKept, AddRegion, AdvanceReport, Applied, BucketToReconcile, ChangeNote, ClockReport, Counted,
+    CustomerChange, CustomerRefusal, DescribeDataset, Entry, EstimateReport, FEATURE_LEVEL, FollowGateway,
+    GapReport, Gaps, GatewayConfig, GiveBack, GiveBackScope, Join, LEVEL_DEFAULT_OVERSHOOT,
+    LEVEL_EXACT_SINGLE_REGION, LEVEL_EXPLAINS_SHORTAGES, LEVEL_LIVENESS_LEASES, LEVEL_ON_PARTITION,
+    LEVEL_OPEN_ESTIMATES, LEVEL_RECOVERS_LOST_TOKENS, LEVEL_REQUEST_INCARNATIONS, LEVEL_ROOM_FOR_CUSTOMERS,
+    LEVEL_SAFE_DEFAULTS, LEVEL_USAGE_RECONCILIATION, LeaseRequest, LeaseRetention, LegacyOp, LendReserve,
+    NameDataset, OfferDataset, Op, OpenWindow, PEER_LEVEL_MIN, PolicyOutcome, RateRequest, Reconcile,
+    Recounted, RegionId, RemoveRegion, RenewLiveness, ReplicaUsageOutcome, ResetBucket, ResetNote,
+    ResetRefusal, Resize, Restart, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, Stamp,
+    StandingAllotmentRequest, TakeOver, TakeReset, TokenLeaseOptions, TopUp, TopUpKind, TurnBooking,
+    UsageCount, UsageReport, UsageReportOrigin, WindowLeaseRequest,
 };
 pub use entry::{ConfirmErasures, Erase};
 pub use erasures::{ERASED_BUCKETS_MAX, ERASURES_MAX, ErasedNames, Erasure, Erasures};
 pub use estimates::{BookedChange, ESTIMATES_MAX, EstimateBooking};
 pub use former_terms::FormerTerms;
 pub use gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapPolicies, UsageGaps};
-pub use histories::{Corrected, HISTORY_MAX, CustomerHistoryEvent};
+pub use histories::{Corrected, CustomerHistoryEvent, HISTORY_MAX};
 pub use ledger::Breach;
 pub use ledgers::{BUCKETS_MAX, Ledgers};
 pub use limits::Limits;
@@ -140,7 +142,7 @@ pub use record::{
 };
 pub use resets::{RESET_TEXT_MAX, RESETS_MAX, Reset};
 pub use restore::AssumeSpent;
-pub use scheduled::{ALL_SCHEDULED_MAX, ScheduledCustomerChanges, ScheduledChangesWithNotes};
+pub use scheduled::{ALL_SCHEDULED_MAX, ScheduledChangesWithNotes, ScheduledCustomerChanges};
 pub use set_backs::{SetBacks, WrongClockPeriod};
 pub use sole::TargetStock;
 pub use usage::{LegacyGap, NO_LIMIT, USAGE_ROWS_MAX, Usage, UsageRow};

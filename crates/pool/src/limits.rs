@@ -13,7 +13,7 @@ use super::capacity::{DivisionRule, KnownCapacity, PoolCapacity};
 use super::cluster::Cluster;
 use super::corrections::Corrections;
 use super::customers::CustomerTable;
-use super::entry::{RegionId, LEVEL_LAYOUT_SCHEDULES};
+use super::entry::{LEVEL_LAYOUT_SCHEDULES, RegionId};
 use super::former_ttls::FormerTtls;
 use super::given_back::{GiveBackAmount, GivenBack};
 use super::layouts::PolicyLayouts;

@@ -197,7 +197,8 @@ impl LivenessTable {
     pub(super) fn for_store(&self, region: RegionId, epoch: u64) -> Option<Liveness> {
         let life = self.lives.get(&region)?;
         let renewal = life.renewed.filter(|renewal| renewal.epoch == epoch)?;
-        let first_kept_incarnation = self.runs.get(&region).and_then(|run| run.current).map(|(first, _)| first);
+        let first_kept_incarnation =
+            self.runs.get(&region).and_then(|run| run.current).map(|(first, _)| first);
         Some(Liveness { incarnation: life.incarnation, until: renewal.store_until, first_kept_incarnation })
     }
 

@@ -132,7 +132,8 @@ fn is_budget(slot: &PolicySlot) -> bool {
 
 /// Whether the pool remembers this policy's lost allotments, so that they can be given back.
 fn tracks_lost_allotments(slot: &PolicySlot, feature_level: u32) -> bool {
-    is_budget(slot) || feature_level >= LEVEL_RECOVERS_LOST_TOKENS && slot.policy().is_some_and(|p| p.period().is_some())
+    is_budget(slot)
+        || feature_level >= LEVEL_RECOVERS_LOST_TOKENS && slot.policy().is_some_and(|p| p.period().is_some())
 }
 
 impl Ledgers {

@@ -2,8 +2,8 @@
 //! although another region still renews its own.
 //!
 //! A region is away seconds before its deadline passes, and its store may still be spending its leases. So
-//! this matters only to [policies](quorate_quota::policy::Policy::reuses_away_regions_parts) that already allow an
-//! unreachable region to admit requests beyond the limit.
+//! this matters only to [policies](quorate_quota::policy::Policy::reuses_away_regions_parts) that already
+//! allow an unreachable region to admit requests beyond the limit.
 
 use super::entry::RegionId;
 use quorate_quota::amount::Micros;

@@ -19,7 +19,7 @@ pub use reserve::CountedReserve;
 
 use super::capacity::PoolCapacity;
 use super::demand_mix::RegionDemand;
-use super::entry::{RegionId, LEVEL_ON_PARTITION};
+use super::entry::{LEVEL_ON_PARTITION, RegionId};
 use super::liveness::LeaseValidity;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
@@ -380,7 +380,8 @@ impl LeaseRecord {
         (self.state.shortage == Shortage::Forfeit && since < CATCH_UP_MAX).then_some(since)
     }
 
-    /// Like [`Self::time_since_forfeit`], but also considers an earlier lease of the region that ended unreturned.
+    /// Like [`Self::time_since_forfeit`], but also considers an earlier lease of the region that ended
+    /// unreturned.
     pub(super) fn time_since_lease_loss(&self, raft_time: Micros) -> Option<Micros> {
         let earlier = self.extra.orphan().and_then(OrphanedLease::ended_at);
         self.time_since_forfeit(raft_time).or(earlier.map(|end| (raft_time - end).or_zero()))

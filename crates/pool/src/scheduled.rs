@@ -94,17 +94,25 @@ impl ScheduledCustomerChanges {
 
     /// Saves the customer's `terms` and scheduled changes, so that they can be restored if cluster time is
     /// set back. Call this before applying a change that is `due` only by a cluster time that may be wrong.
-    pub(super) fn save_before_early_change(&mut self, customer: CustomerId, terms: &CustomerTerms, due: Micros) {
+    pub(super) fn save_before_early_change(
+        &mut self,
+        customer: CustomerId,
+        terms: &CustomerTerms,
+        due: Micros,
+    ) {
         let first = self.early.get(&customer).map(|first| (&first.terms, &first.changes));
         if let Some((terms, changes)) = first.or(self.of(customer).map(|changes| (terms, changes))) {
-            let early =
-                CustomerBeforeEarlyChanges { terms: terms.clone(), changes: Arc::clone(changes), last_due: due };
+            let early = CustomerBeforeEarlyChanges {
+                terms: terms.clone(),
+                changes: Arc::clone(changes),
+                last_due: due,
+            };
             self.early.insert_cow(customer, Arc::new(early));
         }
     }
 
-    /// Drops what `save_before_early_change` has saved. Call this when somebody changes the customer, which a set-back must
-    /// not undo.
+    /// Drops what `save_before_early_change` has saved. Call this when somebody changes the customer, which a
+    /// set-back must not undo.
     pub(super) fn forget_early_changes(&mut self, customer: CustomerId) {
         if self.early.get(&customer).is_some() {
             self.early.remove_cow(&customer);

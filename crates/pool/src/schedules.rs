@@ -144,7 +144,12 @@ impl Schedules {
 
     /// Fixes the first window of each proposed layout that all regions have acknowledged, and postpones the
     /// others if they are about to begin.
-    pub(super) fn decide(&mut self, policies: &Policies, late_regions: &RegionsLateForZoneChange, cluster: &Cluster) {
+    pub(super) fn decide(
+        &mut self,
+        policies: &Policies,
+        late_regions: &RegionsLateForZoneChange,
+        cluster: &Cluster,
+    ) {
         if !self.has_proposals {
             return;
         }
@@ -170,7 +175,9 @@ impl Schedules {
     /// Drops the state that concerns only windows that have ended by cluster time `now`.
     pub(super) fn drop_ended(&mut self, policies: &Policies, now: Micros, furthest: Option<Micros>) {
         let settled = match furthest {
-            Some(time) if policies.is_settled() => WindowsUntil::Before(latest_usable_window_start(time) + Micros(1)),
+            Some(time) if policies.is_settled() => {
+                WindowsUntil::Before(latest_usable_window_start(time) + Micros(1))
+            }
             _ => WindowsUntil::Unsettled,
         };
         self.quotas.retain(|id, all| {

@@ -132,7 +132,8 @@ impl Pool {
     /// rate or with burst that holds no tokens, or the lease has refilled far beyond its target.
     pub(super) fn needs_stock_adjustment(&self, policy: u32, bucket: BucketId, record: &LeaseRecord) -> bool {
         let now = self.cluster.raft_time;
-        let found = self.cluster.has_one_serving_region().then(|| self.ledger_at(policy, bucket, now)).flatten();
+        let found =
+            self.cluster.has_one_serving_region().then(|| self.ledger_at(policy, bucket, now)).flatten();
         let Some((capacity, ledger)) = found.filter(|(capacity, _)| capacity.is_sole()) else { return false };
         let stock = capacity.stock(&ledger, record.largest_cost, self.plans_to_keep(policy));
         let has_surplus =
@@ -147,7 +148,9 @@ impl Pool {
         // A restore, or a region that has left, may have spent what the reserve gains.
         let is_first =
             || !self.is_restored() && self.cluster.members.all().filter(|m| !m.witness).count() == 1;
-        (policy.is_token_bucket() || is_sliding(policy)) && self.cluster.has_one_serving_region() && is_first()
+        (policy.is_token_bucket() || is_sliding(policy))
+            && self.cluster.has_one_serving_region()
+            && is_first()
     }
 
     /// How often a change of the policy has moved capacity between the sole region's reserve and the pool.

@@ -28,8 +28,10 @@ impl Limits {
     pub(super) fn changes_at_once(&self, cluster: &Cluster, slot: &PolicySlot) -> bool {
         let Some(policy) = slot.policy().filter(|policy| policy.permits().is_some()) else { return false };
         let lifetime = self.permit_lifetime(slot.id, cluster.raft_time);
-        let knows_all =
-            self.former_ttls.last_unrecorded_permit_at().is_none_or(|last| last + lifetime <= cluster.raft_time);
+        let knows_all = self
+            .former_ttls
+            .last_unrecorded_permit_at()
+            .is_none_or(|last| last + lifetime <= cluster.raft_time);
         cluster.has_one_serving_region() && (knows_all || policy.counts_permits_later())
     }
 }

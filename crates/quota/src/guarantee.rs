@@ -55,7 +55,8 @@ pub struct PoolThroughput {
     /// between the reserves' rate and the limit's, less 1% for clock drift. Demand that stays in one region
     /// gets more, because the pool also leases rate.
     pub moving_demand_rate_max: Rate,
-    /// The burst, including overshoot, at which `moving_demand_rate_max` reaches the whole rate: `rate * move_time`.
+    /// The burst, including overshoot, at which `moving_demand_rate_max` reaches the whole rate: `rate *
+    /// move_time`.
     pub burst_needed: Tokens,
 }
 

@@ -39,8 +39,8 @@ pub const CATCH_UP_MAX: Micros = Micros::seconds(60);
 /// of the token bucket in the pool and other regions. The bucket may lose refill meanwhile.
 pub const LEASE_IMBALANCE_TIME_MAX: Micros = Micros::seconds(2);
 /// The lower and upper bound, in percent of the pool, on the imbalance that a lease may keep beyond
-/// `LEASE_IMBALANCE_TIME_MAX`. Within these bounds, a lease may be emptier or fuller than the rest of its bucket by less
-/// than one request's cost.
+/// `LEASE_IMBALANCE_TIME_MAX`. Within these bounds, a lease may be emptier or fuller than the rest of its
+/// bucket by less than one request's cost.
 pub const LEASE_IMBALANCE_PERCENT: (i64, i64) = (2, 10);
 /// A bucket without requests for this long is idle.
 pub const IDLE_AFTER: Micros = Micros::seconds(5);

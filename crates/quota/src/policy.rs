@@ -35,7 +35,7 @@ use super::limit::{Algorithm, Amount, Concurrent, Limit, Period, Quota};
 use super::zone::{Calendar, Zone, ZoneChange};
 pub use layout::{Holdings, Layout, Layouts, ShortfallCause};
 pub use schedule::{Schedule, WindowLayout};
-pub use sharing::{Class, Floor, LEAVE_DEFAULT, TenantInClass, Sharing, YIELDS_MAX, Yield};
+pub use sharing::{Class, Floor, LEAVE_DEFAULT, Sharing, TenantInClass, YIELDS_MAX, Yield};
 pub use succession::share_counts;
 pub use wording::{Denomination, Wording, money};
 

@@ -174,7 +174,8 @@ impl Verdict {
     /// The most restrictive limit of one `policy`, which several descriptors may match.
     fn tightest_of(&self, policy: &Arc<str>) -> Option<&LimitVerdict> {
         let named = self.limits.iter().enumerate().filter(|(_, limit)| limit.policy == *policy);
-        let limits = named.filter_map(|(at, _)| self.limit_to_report_for(at)).filter(|limit| !limit.unlimited);
+        let limits =
+            named.filter_map(|(at, _)| self.limit_to_report_for(at)).filter(|limit| !limit.unlimited);
         limits.reduce(|most, next| if next.binds_more_than(most) { next } else { most })
     }
 

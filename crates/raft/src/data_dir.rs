@@ -98,7 +98,8 @@ impl NodeIdentity {
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let unassigned = dir.join(UNASSIGNED_FILE);
-                if let Some(entry) = first_unexpected_file(dir).map_err(io)?.filter(|_| !unassigned.exists()) {
+                if let Some(entry) = first_unexpected_file(dir).map_err(io)?.filter(|_| !unassigned.exists())
+                {
                     return Err(refuse(format!(
                         "it has no {MARKER_FILE} and is not empty (`{entry}`); name an empty directory"
                     )));

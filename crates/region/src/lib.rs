@@ -19,7 +19,6 @@ use quorate_raft::{Log, PoolGuard, SharedPool};
 use quorate_store::{RegionStore, Session};
 use std::sync::Arc;
 
-
 /// The region's log, store, limiter and identity. Only the lease loop itself changes this; its parts read it.
 pub struct Region<L, S> {
     raft: L,

@@ -2,9 +2,9 @@
 //! from the policies.
 //!
 //! The store holds the customers in *pieces*, each for a range of ids, and a [`PieceIndex`] with their
-//! digests. The *bulletin*, the member's periodic message to its replicas, has the [`RecentCustomerChanges`]. So a
-//! replica that keeps up reads nothing else. A replica that starts, has missed changes or has a new member
-//! reads the index, and then the pieces that it lacks.
+//! digests. The *bulletin*, the member's periodic message to its replicas, has the [`RecentCustomerChanges`].
+//! So a replica that keeps up reads nothing else. A replica that starts, has missed changes or has a new
+//! member reads the index, and then the pieces that it lacks.
 
 mod reader;
 mod writer;

@@ -6,7 +6,7 @@
 //! empty.
 
 use super::customers::{CustomersReader, RecentCustomerChanges};
-use super::edition::{Edition, CustomerChangesSinceEdition};
+use super::edition::{CustomerChangesSinceEdition, Edition};
 use super::liveness_socket::LivenessSocket;
 use super::messages::{
     Bulletin, Debt, PUBLISH_PERIOD, ReplicaReport, ReplicaStatus, SILENT_AFTER, decode, encode,
@@ -25,7 +25,7 @@ use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
 use quorate_store::accounts::RemoteAccounts;
-use quorate_store::link::{Mailbox, ReplicaGate, ReplicaLink, SharedClock, REPLICA_GATE_LIFETIME_MAX};
+use quorate_store::link::{Mailbox, REPLICA_GATE_LIFETIME_MAX, ReplicaGate, ReplicaLink, SharedClock};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -285,7 +285,11 @@ impl<S: ReplicaLink> Follower<S> {
         Ok(())
     }
 
-    async fn read_customers(&self, customers: &mut Option<CustomersReader>, recent: Option<RecentCustomerChanges>) {
+    async fn read_customers(
+        &self,
+        customers: &mut Option<CustomersReader>,
+        recent: Option<RecentCustomerChanges>,
+    ) {
         let Some(recent) = recent else {
             *customers = None;
             return;

@@ -33,7 +33,7 @@ mod unbilled;
 mod usage_watermark;
 
 pub use follower::{Follower, ReplicaIdentity};
-pub use history::{ReplicaHistoryFile, HistoryOnDisk, ReplicaHistory};
+pub use history::{HistoryOnDisk, ReplicaHistory, ReplicaHistoryFile};
 pub use host::Host;
 pub use liveness_socket::LivenessSocket;
 pub use publisher::HostConfig;

@@ -245,7 +245,10 @@ mod tests {
                 liveness_socket.update(|| false);
             }
             assert!(watcher.end().is_none() && !is_gone(id));
-            assert!(!have_same_host_and_address(id, LivenessSocket::new(&place).id()), "two cannot run at one place");
+            assert!(
+                !have_same_host_and_address(id, LivenessSocket::new(&place).id()),
+                "two cannot run at one place"
+            );
             drop(liveness_socket);
             // A child that another test has forked may hold the socket until it executes its program.
             let has_ended = || std::future::ready(hold(watcher.end().is_some() && is_gone(id), String::new));

@@ -13,8 +13,8 @@
 mod tests;
 
 use super::customers::CustomersWriter;
-use super::edition::{Edition, CustomerChangesSinceEdition};
-use super::history::{ReplicaHistoryFile, ReplicaHistory};
+use super::edition::{CustomerChangesSinceEdition, Edition};
+use super::history::{ReplicaHistory, ReplicaHistoryFile};
 use super::messages::{
     Bulletin, Debt, KnownFaults, NewBuckets, NewsBatch, PUBLISH_PERIOD, SILENT_AFTER, decode, encode,
 };
@@ -30,7 +30,7 @@ use quorate_pool::UncoveredDebt;
 use quorate_quota::amount::Micros;
 use quorate_store::accounts::Accounts;
 use quorate_store::link::{
-    Mailbox, OtherDaemons, Publication, ReplicaGate, ReplicaLink, SharedClock, REPLICA_GATE_LIFETIME_MAX,
+    Mailbox, OtherDaemons, Publication, REPLICA_GATE_LIFETIME_MAX, ReplicaGate, ReplicaLink, SharedClock,
 };
 use quorate_store::{Session, SessionState, StoreError};
 use quorate_usage::ReplicaUsage;
@@ -296,7 +296,8 @@ impl<S: ReplicaLink, H: ReplicaHistoryFile> Publisher<S, H> {
         let active = self.core.active();
         let shared = self.store.shared_clock().ok_or(StoreError::Unavailable)?;
         let spend_until = self.config.progress.borrow().replicas_may_spend_until;
-        let lasts = spend_until.map_or(REPLICA_GATE_LIFETIME_MAX, |until| (until - now).min(REPLICA_GATE_LIFETIME_MAX));
+        let lasts = spend_until
+            .map_or(REPLICA_GATE_LIFETIME_MAX, |until| (until - now).min(REPLICA_GATE_LIFETIME_MAX));
         if !self.may_publish(&active, published) || !lasts.is_positive() {
             return Err(StoreError::Unavailable);
         }

@@ -182,7 +182,8 @@ impl<S: ReplicaLink> Reporter<'_, S> {
             details.unleased = unleased.next().unwrap_or_default();
             let reach = reaches.next().copied().flatten().map(|reach| reach.with(turn, details));
             let count = moves.next().flatten();
-            let fits = !active.policy(news.policy).is_some_and(|policy| policy.differs_in_capacity_moves(|| count));
+            let fits =
+                !active.policy(news.policy).is_some_and(|policy| policy.differs_in_capacity_moves(|| count));
             if let Some(tracked) =
                 buckets.tracked.get_mut(&news.bucket).filter(|t| t.demand.policy == news.policy)
             {

@@ -155,7 +155,9 @@ pub(super) fn add_outcomes(core: &Core, outcomes: &[(u32, Outcomes)]) {
 pub(super) fn add_bucket_denials(core: &Core, denials: Vec<(BucketDenialCause, CauseCount)>) {
     let active = core.active();
     for (cause, count) in denials.iter().filter(|(cause, _)| cause.reason == Reason::Shadow) {
-        active.policy(cause.policy).inspect(|policy| policy.metrics.add_replica_shadow_denials(count.requests));
+        active
+            .policy(cause.policy)
+            .inspect(|policy| policy.metrics.add_replica_shadow_denials(count.requests));
     }
     core.bucket_denials().merge(denials);
 }

@@ -4,7 +4,7 @@
 //! have no other store, or has [offered](quorate_pool::OfferDataset) the standby this store's data. Otherwise
 //! it needs an operator's confirmation.
 
-use super::history::{ReplicaHistoryFile, ReplicaHistory};
+use super::history::{ReplicaHistory, ReplicaHistoryFile};
 use quorate_pool::{MemberPhase, Pool};
 use quorate_quota::amount::Micros;
 use quorate_store::link::FAILOVER_GRACE;

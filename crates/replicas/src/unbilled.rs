@@ -22,13 +22,12 @@ use quorate_clock as clock;
 use quorate_pool::ReplicaUsageOutcome;
 use quorate_quota::amount::Micros;
 use quorate_store::StoreError;
-use quorate_store::link::{ABSENT_REPLICAS_MAX, ReplicaLink, REPLICA_STOPPED_CLEANLY};
+use quorate_store::link::{ABSENT_REPLICAS_MAX, REPLICA_STOPPED_CLEANLY, ReplicaLink};
 use quorate_usage::ReplicaUsage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::time::sleep;
-
 
 /// A replica counts as late once its backlog of charges was last seen empty this long ago. No window's usage
 /// becomes final meanwhile.
@@ -182,7 +181,10 @@ impl UnbilledReplicas {
         let listed = store.absent_since(time - LATE_AFTER).await?;
         let signed_off = self.note_signed_off(&listed);
         let since = |time| {
-            listed.iter().filter(move |(_, at)| *at != REPLICA_STOPPED_CLEANLY && *at <= time).map(|(entry, _)| *entry)
+            listed
+                .iter()
+                .filter(move |(_, at)| *at != REPLICA_STOPPED_CLEANLY && *at <= time)
+                .map(|(entry, _)| *entry)
         };
         let (mut late, mut absent) =
             (BTreeSet::from_iter(since(time)), BTreeSet::from_iter(since(time - ABSENT_AFTER)));
@@ -197,8 +199,9 @@ impl UnbilledReplicas {
     /// Returns those `listed` replicas that have stopped with no unbilled usage, and marks them as ended.
     /// Their last statuses may have got lost.
     fn note_signed_off(&self, listed: &[(u64, Micros)]) -> BTreeSet<u64> {
-        let entries =
-            BTreeSet::from_iter(listed.iter().filter(|(_, at)| *at == REPLICA_STOPPED_CLEANLY).map(|(entry, _)| *entry));
+        let entries = BTreeSet::from_iter(
+            listed.iter().filter(|(_, at)| *at == REPLICA_STOPPED_CLEANLY).map(|(entry, _)| *entry),
+        );
         for heard in self.heard().values_mut().filter(|heard| entries.contains(&heard.entry)) {
             heard.end = Some(false);
         }
@@ -207,7 +210,11 @@ impl UnbilledReplicas {
 
     /// What became of each replica that the log should hear of, by its id on the unbilled list.
     /// `answered_for` is how long the store has been answering without a break.
-    fn find_fates(&self, reading: &UnbilledReading, answered_for: Micros) -> BTreeMap<u64, ReplicaUsageOutcome> {
+    fn find_fates(
+        &self,
+        reading: &UnbilledReading,
+        answered_for: Micros,
+    ) -> BTreeMap<u64, ReplicaUsageOutcome> {
         let (all, gaps_in_log, mut fates) = (self.heard(), self.usage.gaps_in_log(), BTreeMap::new());
         let running = || all.values().filter(|heard| heard.is_running());
         let has_ended = |entry: u64| {

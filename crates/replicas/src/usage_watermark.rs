@@ -7,7 +7,7 @@ use super::messages::{PUBLISH_PERIOD, UsageStatus};
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_quota::amount::Micros;
-use quorate_store::link::{ReplicaLink, REPLICA_STOPPED_CLEANLY};
+use quorate_store::link::{REPLICA_STOPPED_CLEANLY, ReplicaLink};
 use quorate_store::resend::Answers;
 use quorate_usage::ANSWERED_WITHIN;
 use std::convert::Infallible;
@@ -76,7 +76,8 @@ impl UsageWatermark {
             let needs_watermark = has_backlog || core.active().keeps_usage;
             if let Some(shared) = store.shared_clock().filter(|_| needs_watermark) {
                 self.may_be_listed.store(true, Ordering::Relaxed);
-                let _ = store.update_unbilled_list(self.entry(core), Some(shared.now() - (now - empty_at))).await;
+                let _ =
+                    store.update_unbilled_list(self.entry(core), Some(shared.now() - (now - empty_at))).await;
             } else if self.may_be_listed.load(Ordering::Relaxed) && !needs_watermark {
                 let removed = store.update_unbilled_list(self.entry(core), None).await;
                 self.may_be_listed.store(removed.is_err(), Ordering::Relaxed);

@@ -44,7 +44,7 @@ pub use handler::OPERATOR_HEADER;
 pub use health::router;
 pub use policies::POLICIES_MAX;
 pub use removals::RemovalRequest;
-pub use search::{CustomerSearch, SearchOrder, PreparedSearch};
+pub use search::{CustomerSearch, PreparedSearch, SearchOrder};
 pub use source::{
     AdminSource, ApplyError, BucketError, EndGapsRequest, GiveBackRequest, HealthSource, MetricsFormat,
     PolicyChange, RegionAction, ResetError, ResetRequest, SetBackRequest,

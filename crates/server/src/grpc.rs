@@ -293,7 +293,9 @@ impl<D: Decide> RateLimitHandler<D> {
         };
         self.metrics.decided(Protocol::Grpc, answer, began.elapsed());
         if let Some(dialect) = &self.dialect {
-            return unary::reply(result.and_then(|verdict| self.encode_in_dialect(dialect, &message, &verdict)));
+            return unary::reply(
+                result.and_then(|verdict| self.encode_in_dialect(dialect, &message, &verdict)),
+            );
         }
         let encode = |verdict| response::encode(&verdict, message.descriptors.len(), &self.header_choice);
         unary::reply(result.map(encode))
@@ -378,7 +380,9 @@ fn parse_grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
 
 /// How long a decision may take so that the response still arrives within the caller's `timeout`.
 fn decision_timeout(timeout: Duration) -> Duration {
-    timeout.saturating_sub((timeout / RESPONSE_MARGIN_DIVISOR).clamp(RESPONSE_MARGIN_MIN, RESPONSE_MARGIN_MAX).min(timeout / 2))
+    timeout.saturating_sub(
+        (timeout / RESPONSE_MARGIN_DIVISOR).clamp(RESPONSE_MARGIN_MIN, RESPONSE_MARGIN_MAX).min(timeout / 2),
+    )
 }
 
 /// The keys and values of all the request's descriptors, in one list.

@@ -36,14 +36,14 @@ pub use interface::{RegionStore, Store, StoreError};
 pub use lease::{Install, KeptLease, Prepare, Prepared};
 pub use quorate_quota::matching::CHARGES_MAX;
 pub use receipt::{
-    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptOutcome,
+    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptRetention,
     ReceiptStep, Receipts,
 };
 pub use session::{Session, SessionState, StoreHealth};
 pub use stop_note::StopNote;
 pub use take::{
-    AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge, LateAnswerRule,
-    Take, TakeCharge, Taken, TakenCharge, WindowLossEvents,
+    AccountedCharges, Charge, ChargeOutcome, ChargeWindow, ChargedBucket, ChargedCount, CountCharge,
+    LateAnswerRule, Take, TakeCharge, Taken, TakenCharge, WindowLossEvents,
 };
 pub use usage::{
     CountPage, CountStatus, KeyCursor, LabelFilter, Listing, StoredCount, Unreported, UsageCharge,

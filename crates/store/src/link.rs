@@ -76,8 +76,10 @@ pub trait ReplicaLink: Store + AccountedStore {
         ttl: Micros,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Reads the bucket's encoded account, as [`Self::write_opened_account`] stored it. Empty if there is none.
-    fn read_opened_account(&self, bucket: BucketId) -> impl Future<Output = Result<Bytes, StoreError>> + Send;
+    /// Reads the bucket's encoded account, as [`Self::write_opened_account`] stored it. Empty if there is
+    /// none.
+    fn read_opened_account(&self, bucket: BucketId)
+    -> impl Future<Output = Result<Bytes, StoreError>> + Send;
 
     /// Delivers a message at most once. The store drops messages that nobody collects.
     fn send(&self, to: Mailbox, message: Bytes) -> impl Future<Output = Result<(), StoreError>> + Send;
@@ -90,8 +92,8 @@ pub trait ReplicaLink: Store + AccountedStore {
         at: Option<Micros>,
     ) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// Lists up to [`ABSENT_REPLICAS_MAX`] replicas whose time on the unbilled list is no later than `time`, each with
-    /// its time.
+    /// Lists up to [`ABSENT_REPLICAS_MAX`] replicas whose time on the unbilled list is no later than `time`,
+    /// each with its time.
     fn absent_since(
         &self,
         time: Micros,

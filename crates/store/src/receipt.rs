@@ -199,7 +199,8 @@ struct Receipt {
 #[derive(Clone, Debug, Default)]
 pub struct Receipts {
     by_id: HashMap<ReceiptId, Receipt>,
-    /// The receipts by time of issue, oldest first. The second queue has those with [`ReceiptRetention::Briefly`].
+    /// The receipts by time of issue, oldest first. The second queue has those with
+    /// [`ReceiptRetention::Briefly`].
     issued: [VecDeque<(Micros, ReceiptId)>; 2],
     /// How many receipts in `by_id` are not retired.
     counted: u64,

@@ -7,8 +7,8 @@
 //! A daemon numbers its calls and keeps the last ones in its [`CallLog`]. The store keeps the numbers too, so
 //! the daemon can tell which answered calls a server lacks. In a [`Recovery`] the member gathers the missing
 //! calls of all daemons, and sends them again at their former store times. Each must then have the effect
-//! that its first answer reported: see [`takes_for_resending`] and [`PrepareAgain`]. A daemon that stops hands its
-//! [`CallJournal`] to a member. `docs/design/protocol.md` has the whole protocol.
+//! that its first answer reported: see [`takes_for_resending`] and [`PrepareAgain`]. A daemon that stops
+//! hands its [`CallJournal`] to a member. `docs/design/protocol.md` has the whole protocol.
 
 mod again;
 mod answers;
@@ -21,8 +21,8 @@ pub use answers::{Answers, LastUsageTotal};
 pub use call_log::{CallLog, Effect, Remembered, Resendable, SequenceNumber};
 pub use journal::{CallJournal, MembershipChange, WaitingReplicas};
 pub use recovery::{
-    RemainingCalls, Deposit, MembershipAnswer, LossReason, MembershipStatus, Recovery, RecoveryOpenAnswer, RecoveryStep,
-    Rejoin, RejoinStep, STANDBY,
+    Deposit, LossReason, MembershipAnswer, MembershipStatus, Recovery, RecoveryOpenAnswer, RecoveryStep,
+    Rejoin, RejoinStep, RemainingCalls, STANDBY,
 };
 
 use quorate_quota::amount::Micros;

@@ -18,10 +18,11 @@ mod tests;
 mod unmatched;
 
 pub use components::{PoolMetrics, RaftMetrics, StoreMetrics};
-pub use kinds::{Histogram, ComputedMetricFamily, ComputedMetric, TokenCounter};
+pub use kinds::{ComputedMetric, ComputedMetricFamily, Histogram, TokenCounter};
 pub use labels::{
-    BucketLabel, BucketResultLabels, CapLabel, CauseLabel, CertificateLabel, InvariantCheck, PolicyLabel, PolicyDimensionLabels,
-    PolicyHolderLabels, PolicyVersion, Protocol, RegionLabel, RequestOutcome, StoreCall, TenantResultLabels, WaitOutcome,
+    BucketLabel, BucketResultLabels, CapLabel, CauseLabel, CertificateLabel, InvariantCheck,
+    PolicyDimensionLabels, PolicyHolderLabels, PolicyLabel, PolicyVersion, Protocol, RegionLabel,
+    RequestOutcome, StoreCall, TenantResultLabels, WaitOutcome,
 };
 pub use outcomes::Outcomes;
 pub use policy::PolicyMetrics;

@@ -21,7 +21,7 @@ pub use self::reading::{StoreBalance, read_buckets};
 
 use crate::Leases;
 use quorate_bugs::{Bug, planted};
-use quorate_pool::{LEVEL_USAGE_RECONCILIATION, Op, Pool, Reconcile, BucketToReconcile, RegionId, Statement};
+use quorate_pool::{BucketToReconcile, LEVEL_USAGE_RECONCILIATION, Op, Pool, Reconcile, RegionId, Statement};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
@@ -30,7 +30,6 @@ use quorate_region::Region;
 use quorate_store::RegionStore;
 use quorate_telemetry::metrics::PolicyLabel;
 use std::collections::BTreeMap;
-
 
 /// The most usage rows that one step reads, and the most buckets that it reads again because of a suspected
 /// mismatch.
@@ -53,7 +52,8 @@ const SERIES_MAX: usize = 100;
 pub(super) struct Reconciler {
     next_at: Micros,
     pass: BooksPass,
-    /// Where [`Self::return_quota_to_repay_credit`] continues its scan of what credit has paid in a quota's place.
+    /// Where [`Self::return_quota_to_repay_credit`] continues its scan of what credit has paid in a quota's
+    /// place.
     advances_after: Option<BucketId>,
     suspects: BTreeMap<BucketId, SuspectBucket>,
 }
@@ -225,12 +225,14 @@ impl Reconciler {
         // The pass must not read a suspect before its time.
         all.retain(|statement| !self.suspects.contains_key(&statement.bucket));
         let due = self.suspects.iter().filter(|(_, suspect)| suspect.due <= now).take(PAGE);
-        for (bucket, SuspectBucket { policy, until, seen, due }) in Vec::from_iter(due.map(|(at, of)| (*at, *of))) {
+        for (bucket, SuspectBucket { policy, until, seen, due }) in
+            Vec::from_iter(due.map(|(at, of)| (*at, *of)))
+        {
             let statement = pool.statement(policy, bucket).filter(|_| due <= until || seen.is_some());
             match statement {
-                Some(_) => {
-                    self.suspects.insert(bucket, SuspectBucket { policy, until, seen, due: now + REREAD_AFTER })
-                }
+                Some(_) => self
+                    .suspects
+                    .insert(bucket, SuspectBucket { policy, until, seen, due: now + REREAD_AFTER }),
                 None => self.suspects.remove(&bucket),
             };
             all.extend(statement);

@@ -23,15 +23,15 @@ pub use self::last_totals::ANSWERED_WITHIN;
 pub use self::of_replicas::ReplicaUsage;
 
 use self::copies::UnreportedCopies;
-use self::ended::{FinalWindowKeyCleanup, EndedWindowsPass};
+use self::ended::{EndedWindowsPass, FinalWindowKeyCleanup};
 use self::erasure::Eraser;
 use self::pace::{COUNTS_MAX, REPORT_GAP, ReportPace};
 use self::recount::Recount;
 use quorate_clock as clock;
 use quorate_limiter::Core;
 use quorate_pool::{
-    AdvanceReport, Counted, LEVEL_OPEN_ESTIMATES, LEVEL_USAGE_RECONCILIATION, LEVEL_ROOM_FOR_CUSTOMERS, Op, Pool, RegionId, UsageReportOrigin,
-    USAGE_ROWS_MAX, Usage, UsageCount, UsageReport,
+    AdvanceReport, Counted, LEVEL_OPEN_ESTIMATES, LEVEL_ROOM_FOR_CUSTOMERS, LEVEL_USAGE_RECONCILIATION, Op,
+    Pool, RegionId, USAGE_ROWS_MAX, Usage, UsageCount, UsageReport, UsageReportOrigin,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
@@ -48,7 +48,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-
 
 /// The longest that a usage report waits until it is recorded in the on-disk copies of unreported counts.
 /// After a crash, those copies are usable only if they know of every report that was sent.
@@ -158,18 +157,10 @@ enum ReportedDataset {
 #[derive(Debug)]
 enum StoreCallResult {
     /// The store has read counts for a report of this epoch, at this cluster time.
-    Read {
-        read: UsageReading,
-        epoch: u64,
-        cluster_time: Micros,
-    },
+    Read { read: UsageReading, epoch: u64, cluster_time: Micros },
     /// The store has read counts to copy to disk, after the report `last_read`. Unless it `has_marked` them
     /// as copied, it lists them again.
-    Copied {
-        read: UsageReading,
-        last_read: ReportId,
-        has_marked: bool,
-    },
+    Copied { read: UsageReading, last_read: ReportId, has_marked: bool },
     /// The store has marked a report's counts as reported.
     Confirmed,
     /// The store has deleted a page of the keys of windows whose usage is final.
@@ -241,9 +232,7 @@ impl UsageReports {
 
     fn keep_result(&mut self, call_result: Result<StoreCallResult, StoreError>) {
         self.call_result = call_result
-            .inspect_err(
-                |error| quorate_logging::debug!(%error, "a call for usage has failed"),
-            )
+            .inspect_err(|error| quorate_logging::debug!(%error, "a call for usage has failed"))
             .ok();
     }
 
@@ -408,7 +397,8 @@ impl UsageReports {
         }
         // The cluster time up to which the report has all usage of the selected policies.
         let spent_until = |is_selected: fn(&Policy) -> bool| {
-            (is_whole && !self.awaits_outage_charges(core, is_selected, now)).then_some(cluster_time - backlog)
+            (is_whole && !self.awaits_outage_charges(core, is_selected, now))
+                .then_some(cluster_time - backlog)
         };
         let complete_until = spent_until(|_| true)
             .map_or(Micros::ZERO, |until| until - core.receipt_limits().lifetime - USAGE_DELAY_MAX)
@@ -417,8 +407,9 @@ impl UsageReports {
         let counted = counted.filter(|until| region.pool().expiry_awaits_report(me, *until));
         let heard = spent_until(|_| true)
             .filter(|_| !self.store_resumed.is_within(estimates::ESTIMATE_GRACE_AFTER_OUTAGE, now));
-        let heard =
-            heard.map(|until| until - REQUEST_MAX).filter(|until| region.pool().has_estimate_due_to_lapse(me, *until));
+        let heard = heard
+            .map(|until| until - REQUEST_MAX)
+            .filter(|until| region.pool().has_estimate_due_to_lapse(me, *until));
         if !self.pace.has_more() && !is_partial {
             self.copies.keep_only(dataset_id, &counts);
         }
@@ -605,7 +596,8 @@ impl UsageReports {
     /// Whether prepaid credit may yet be charged for requests that were admitted while the store was
     /// unreachable. It may be charged directly, or for what they used beyond their quota.
     fn awaits_credit_charges(&self, core: &Core, now: Micros) -> bool {
-        let within = if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { CREDIT_CHARGED_WITHIN };
+        let within =
+            if core.first_window_in_debt().is_some() { DEFERRED_WITHIN } else { CREDIT_CHARGED_WITHIN };
         let may_pass = |policy: &Policy| {
             policy.on_store_failure == OnStoreFailure::AllowAndCount
                 && (policy.is_prepaid() || policy.then.is_some())

@@ -51,7 +51,8 @@ impl SharingFigures {
             }
         };
         // A tenant that takes all of the rate has half of the burst as its recent use.
-        let by_tenant = floors.iter().map(|(_, floor)| floor.fairness_fraction().of_tokens(burst).percent(50));
+        let by_tenant =
+            floors.iter().map(|(_, floor)| floor.fairness_fraction().of_tokens(burst).percent(50));
         let by_class =
             floors.windows(2).map(|pair| pair[1].1.fixed.of_tokens(burst) - pair[0].1.fixed.of_tokens(burst));
         let kept =
@@ -108,8 +109,7 @@ pub(super) fn to_json(policy: &Policy) -> Option<Json> {
     let mut json =
         json!({ "pause_max_ms": policy.sharing.as_ref()?.pause_max.map(|most| most.ceil_millis()) });
     if let Some(figures) = SharingFigures::of(policy) {
-        let class =
-            |room: &YieldClassAllowance| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
+        let class = |room: &YieldClassAllowance| json!({ "class": room.name, "leaves": room.leaves, "at_once": room.at_once });
         json["classes"] = figures.classes.iter().map(class).collect();
         json["kept_from_a_flood"] = figures.kept.into();
         json["largest_protected_cost"] = figures.largest_protected().into();

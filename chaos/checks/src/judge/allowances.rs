@@ -5,7 +5,7 @@ use super::books::{Books, Side};
 use super::bucket::{BOUNDARY, Bucket, Kind, Lean, MODE_NOTICE, size_of};
 use super::history::{Action, Call, Change, Fault, History, Span, Trouble};
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::lease_times::{LIVENESS_DEFAULT, LEASE_IMBALANCE_TIME_MAX, LEASE_IMBALANCE_PERCENT};
+use quorate_quota::lease_times::{LEASE_IMBALANCE_PERCENT, LEASE_IMBALANCE_TIME_MAX, LIVENESS_DEFAULT};
 use quorate_quota::limit::{Algorithm, Limit, Quota};
 use quorate_quota::policy::{
     Division, KEPT_PERCENT, Mode, OnPartition, OnStoreFailure, SHORT_WINDOW_MAX, Share,

@@ -337,8 +337,8 @@ impl<'a> Books<'a> {
             self.bucket.actions.iter().filter(|action| {
                 matches!(action.change, Change::Correct(_)) && action.span.from > call.span.to
             });
-        let known =
-            history.applied_at(call.span) + if cost.is_positive() { LEASE_IMBALANCE_TIME_MAX } else { Micros::ZERO };
+        let known = history.applied_at(call.span)
+            + if cost.is_positive() { LEASE_IMBALANCE_TIME_MAX } else { Micros::ZERO };
         corrections.map(|action| action.span.from - Micros(1)).fold(known, Micros::min)
     }
 

@@ -369,7 +369,8 @@ impl<'a> Case<'a> {
         // its liveness notices the cut even without callers.
         let policy = books.bucket.policy;
         let has_customers = policy.plans.is_some();
-        let has_noticed = books.must_be_alone() && (policy.needs_liveness() || policy.reuses_away_regions_parts());
+        let has_noticed =
+            books.must_be_alone() && (policy.needs_liveness() || policy.reuses_away_regions_parts());
         let cannot_know = has_customers && said.reason == Reason::OverLimit && has_noticed;
         let Some(retry) = said.retry else { return breach(is_due || cannot_know, Rule::RetryMissing, fits) };
         let is_by_limit = matches!(said.reason, Reason::OverLimit | Reason::Yielded);

@@ -82,7 +82,8 @@ fn policy_text(policy: &Policy) -> String {
     }
     if *mode != Mode::Split {
         let (reserve, wait) = (reserve.burst.0 / 10_000, wait.ceil_millis());
-        let _ = write!(text, ", reserve {reserve}%, wait {wait} ms, {}", policy.effective_on_partition().name());
+        let _ =
+            write!(text, ", reserve {reserve}%, wait {wait} ms, {}", policy.effective_on_partition().name());
     }
     if let Some(sharing) = &policy.sharing {
         for Yield { when, leave } in &sharing.yields {

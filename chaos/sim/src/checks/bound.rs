@@ -310,7 +310,8 @@ impl Inner {
         self.absences = self.absences.at(&self.pool, raft_time);
         for view in self.pool.policies() {
             let Some(bound) = self.by_policy.get_mut(&*view.policy.name) else { continue };
-            bound.is_sole = self.pool.cluster().has_one_serving_region() || bound.is_sole && !self.pool.is_settled();
+            bound.is_sole =
+                self.pool.cluster().has_one_serving_region() || bound.is_sole && !self.pool.is_settled();
             let is_widened = view.policy.reuses_away_regions_parts() || bound.extra > 0;
             let extra = if is_widened { self.absences.count } else { 0 };
             if extra == bound.extra {

@@ -50,7 +50,8 @@ pub fn of(written: &Policy, file: &[Policy]) -> Vec<Variant> {
         let yaml = print::policies(&Vec::from_iter([&policy].into_iter().chain(credit).cloned()));
         Variant { name, is_as_written, policy, yaml }
     };
-    let explicit = |policy: &Policy| Policy { on_partition: Some(policy.effective_on_partition()), ..policy.clone() };
+    let explicit =
+        |policy: &Policy| Policy { on_partition: Some(policy.effective_on_partition()), ..policy.clone() };
     let variant = |name| {
         let policy = rewritten((written, credit), name)?;
         let is_as_written = explicit(&policy) == explicit(written);

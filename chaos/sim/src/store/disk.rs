@@ -6,7 +6,7 @@ use crate::machine::sleep;
 use quorate_limiter::Core;
 use quorate_limiter::cluster_time::{Anchors, SAVE_INTERVAL};
 use quorate_quota::amount::Micros;
-use quorate_replicas::{ReplicaHistoryFile, ReplicaHistory};
+use quorate_replicas::{ReplicaHistory, ReplicaHistoryFile};
 use quorate_store::accounts::{Accounts, SavedAccounts};
 use std::sync::{Arc, Mutex, MutexGuard};
 

@@ -11,8 +11,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_store::link::{
-    ABSENT_REPLICAS_MAX, Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink,
-    REPLICA_STOPPED_CLEANLY, SharedClock,
+    ABSENT_REPLICAS_MAX, Bytes, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication,
+    REPLICA_STOPPED_CLEANLY, ReplicaLink, SharedClock,
 };
 use quorate_store::{Session, SessionState, StoreError};
 use std::convert::Infallible;
@@ -185,7 +185,12 @@ impl ReplicaLink for SimStore {
         .await
     }
 
-    async fn write_opened_account(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {
+    async fn write_opened_account(
+        &self,
+        bucket: BucketId,
+        opened: Bytes,
+        ttl: Micros,
+    ) -> Result<(), StoreError> {
         self.write(self.attached(), Write::Opened { bucket, opened, ttl }).await.map(drop)
     }
 
@@ -221,7 +226,14 @@ impl ReplicaLink for SimStore {
 
     async fn absent_since(&self, time: Micros) -> Result<Vec<(u64, Micros)>, StoreError> {
         self.call(self.attached(), move |state, _, _| {
-            state.data.signatures.clone().into_iter().filter(|(_, at)| *at <= time).take(ABSENT_REPLICAS_MAX).collect()
+            state
+                .data
+                .signatures
+                .clone()
+                .into_iter()
+                .filter(|(_, at)| *at <= time)
+                .take(ABSENT_REPLICAS_MAX)
+                .collect()
         })
         .await
     }

@@ -7,8 +7,8 @@ use super::change::{DaemonId, Placed};
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::resend::{
-    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpenAnswer,
-    SequenceNumber, WaitingReplicas,
+    CallJournal, CallLog, Deposit, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER,
+    RecoveryOpenAnswer, SequenceNumber, WaitingReplicas,
 };
 use std::collections::BTreeMap;
 

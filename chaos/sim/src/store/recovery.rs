@@ -11,7 +11,8 @@ use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Micros;
 use quorate_store::Session;
 use quorate_store::resend::{
-    RemainingCalls, Deposit, MembershipAnswer, Recovery, RecoveryStep, Rejoin, RejoinStep, Remembered, takes_for_resending,
+    Deposit, MembershipAnswer, Recovery, RecoveryStep, Rejoin, RejoinStep, RemainingCalls, Remembered,
+    takes_for_resending,
 };
 
 /// How often a step breaks off, or its answer is lost. The recovery then begins anew.

@@ -161,7 +161,9 @@ impl StoreState {
             ));
             (
                 count,
-                allowance.allowing_for_data_loss(self.data.dataset_origin.unwrap_or_default(), now).with_leased(leased),
+                allowance
+                    .allowing_for_data_loss(self.data.dataset_origin.unwrap_or_default(), now)
+                    .with_leased(leased),
             )
         };
         let mut counts: Vec<_> = charged_counts.iter().map(load_count).collect();

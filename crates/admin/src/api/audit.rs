@@ -36,7 +36,8 @@ pub(super) async fn page(admin: &Admin, query: AuditQuery) -> Result<AuditPage, 
         return Err(ApplyError::Unavailable("the cluster has no time yet; try again".into()));
     }
     let selection = UsageSelection::new(admin, UsageQuery { policy, customer, ..UsageQuery::default() })?;
-    let mut scan = BucketScan { selection, after, is_done: false, until: Instant::now() + AUDIT_PAGE_TIME_MAX };
+    let mut scan =
+        BucketScan { selection, after, is_done: false, until: Instant::now() + AUDIT_PAGE_TIME_MAX };
     let (mut checks, mut suspects, mut left) = (Vec::new(), Vec::new(), limit);
     while left > 0 && suspects.len() < BUCKETS_MAX {
         let buckets = scan.take(left.min(BUCKETS_MAX)).await;

@@ -3,7 +3,7 @@
 
 use super::customers::time_text;
 use super::{expiring_credit, scheduled};
-use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, HISTORY_MAX, CustomerHistoryEvent, Pool};
+use quorate_pool::{ChangeNote, Corrected, CustomerEventKind, CustomerHistoryEvent, HISTORY_MAX, Pool};
 use quorate_quota::customers::{CustomerId, CustomerTerms, Setting};
 use quorate_server::state::{CustomerHistoryEntry, UnitState, amount_text, rfc3339};
 

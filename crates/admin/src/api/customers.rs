@@ -19,7 +19,7 @@ use quorate_config::ValueError;
 use quorate_config::customers::{FieldError, Intent, Reader, TermsAndSchedule, has_dates, to_json};
 use quorate_config::error::excerpt;
 use quorate_pool::{
-    ScheduledCustomerChanges, CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, SetCustomers,
+    CUSTOMERS_MAX, CustomerChange, CustomerRefusal, Op, PolicyOutcome, ScheduledCustomerChanges, SetCustomers,
 };
 use quorate_quota::amount::Micros;
 use quorate_quota::customers::{Catalogue, Customer, CustomerId, CustomerTerms, Customers, Plan, Scheduled};
@@ -28,7 +28,7 @@ use quorate_quota::policy::Policy;
 use quorate_quota::redaction::Redaction;
 use quorate_server::admin::{
     ApplyError, AuditQuery, CustomerEdit, CustomerError, CustomerSearch, CustomerSource, EraseRequest,
-    Expected, ResetError, PreparedSearch, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
+    Expected, PreparedSearch, ResetError, TimeRange, TopUpRequest, UsageQuery, UsageScan, WriteOptions,
 };
 use quorate_server::admin::{EditAction, RemovalRequest, StatementQuery, StatementScan};
 use quorate_server::state::{

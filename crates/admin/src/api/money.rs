@@ -15,7 +15,7 @@ mod tests;
 pub(super) use removal::of_removal;
 
 use super::activity::only_bucket;
-use super::differences::{cost_warning, uses_same_buckets, is_billed};
+use super::differences::{cost_warning, is_billed, uses_same_buckets};
 use crate::Admin;
 use cohorts::{CohortSample, Cohorts, TopUps};
 use quorate_pool::Usage;
@@ -172,7 +172,8 @@ fn credit_beside_quota(
     let charges_alike = |quota: &&Arc<Policy>| {
         (&quota.domain, &quota.matches, &quota.cost) == (&credit.domain, &credit.matches, &credit.cost)
     };
-    let quota = next.iter().filter(charges_alike).find(|quota| is_paid_limit(quota) && !quota.is_prepaid())?;
+    let quota =
+        next.iter().filter(charges_alike).find(|quota| is_paid_limit(quota) && !quota.is_prepaid())?;
     let (credit_name, quota) = (&credit.name, &quota.name);
     let text = format!(
         "`{credit_name}` is charged for every request, also for those within `{quota}`, and denies all who have \

@@ -15,8 +15,8 @@ use crate::overview::STALE_AFTER;
 use quorate_clock as clock;
 use quorate_config as config;
 use quorate_pool::{
-    ChangeNote, ChangePreview, LEVEL_OPEN_ESTIMATES, LayoutChange, MemberPhase, Op, POLICIES_MAX, PolicyOutcome,
-    SetPolicies, Withholding, compress,
+    ChangeNote, ChangePreview, LEVEL_OPEN_ESTIMATES, LayoutChange, MemberPhase, Op, POLICIES_MAX,
+    PolicyOutcome, SetPolicies, Withholding, compress,
 };
 use quorate_quota::limit::Limit;
 use quorate_quota::policy::{Policy, RegionName};

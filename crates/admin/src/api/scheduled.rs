@@ -10,7 +10,11 @@ use quorate_server::state::{ScheduledState, UnitState, amount_text};
 pub(super) type Units<'a> = &'a dyn Fn(&str) -> Option<UnitState>;
 
 /// The scheduled changes of a customer with these `terms`, as the admin API shows them.
-pub(super) fn states(noted: &ScheduledChangesWithNotes, terms: &CustomerTerms, units: Units<'_>) -> Vec<ScheduledState> {
+pub(super) fn states(
+    noted: &ScheduledChangesWithNotes,
+    terms: &CustomerTerms,
+    units: Units<'_>,
+) -> Vec<ScheduledState> {
     let (scheduled, lasting) = (&noted.scheduled, noted.scheduled.lasting(terms));
     let json = |settings: &[Setting]| {
         serde_json::from_value(settings_to_json(settings, time_text)).unwrap_or_default()

@@ -13,7 +13,7 @@ pub use peaks::{Peaks, allowance};
 pub use search::{DeniedBucket, PeakSeries, RegionBucketDenials};
 
 use super::files;
-use super::history::{HourNumber, DENIALS_KEPT_MINUTES, hour_and_minute};
+use super::history::{DENIALS_KEPT_MINUTES, HourNumber, hour_and_minute};
 use hour::HourOfBucketDenials;
 use peaks::{Peak, PeakKey};
 use quorate_limiter::bucket_denials::{BucketDenialCause, CauseCount};
@@ -97,7 +97,10 @@ impl BucketArchive {
     pub fn save(&mut self, now: Minute) -> io::Result<()> {
         let (running, oldest) = (hour_and_minute(now).0, hour_and_minute(now.plus(-DENIALS_KEPT_MINUTES)).0);
         self.hours.retain(|number, _| *number >= oldest);
-        self.hours.iter_mut().filter(|(number, _)| **number != running).for_each(|(_, hour)| hour.shrink_to_file_capacity());
+        self.hours
+            .iter_mut()
+            .filter(|(number, _)| **number != running)
+            .for_each(|(_, hour)| hour.shrink_to_file_capacity());
         if self.pruned_in.replace(running) != Some(running) {
             let old = files::numbers(&self.folder).filter(|number| *number < oldest);
             Vec::from_iter(old).into_iter().try_for_each(|number| files::remove(&self.folder, number))?;
@@ -147,9 +150,9 @@ impl BucketArchive {
             return Cow::Borrowed(hour);
         }
         let read = files::read_whole(&self.folder, number);
-        let hour = read
-            .ok()
-            .and_then(|bytes| bytes.map_or(Some(HourOfBucketDenials::default()), |bytes| HourOfBucketDenials::decode(&bytes)));
+        let hour = read.ok().and_then(|bytes| {
+            bytes.map_or(Some(HourOfBucketDenials::default()), |bytes| HourOfBucketDenials::decode(&bytes))
+        });
         Cow::Owned(hour.unwrap_or_else(HourOfBucketDenials::damaged))
     }
 

@@ -2,7 +2,8 @@
 //! down. An *erasure* is an operator's order to delete a customer's name and data. Erasures are numbered.
 
 use super::{
-    FOLDER, lock, lock_buckets, minute, new_bucket_denials, take_new_denial_counts, save, update, update_buckets,
+    FOLDER, lock, lock_buckets, minute, new_bucket_denials, save, take_new_denial_counts, update,
+    update_buckets,
 };
 use crate::Admin;
 use quorate_limiter::denial_log::{Minute, Tally};
@@ -53,8 +54,10 @@ impl Eraser {
             return Some(error);
         }
         let history = lock(admin).await;
-        update(admin, history, take_new_denial_counts(admin), move |history| history.erase(|id| names.contains(id)))
-            .await?;
+        update(admin, history, take_new_denial_counts(admin), move |history| {
+            history.erase(|id| names.contains(id))
+        })
+        .await?;
         if let Some(error) = save(admin).await {
             return Some(error);
         }

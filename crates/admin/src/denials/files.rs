@@ -1,8 +1,8 @@
 //! Stores the counts of denied requests on disk: one file for each hour, named by the hour's number.
 //!
 //! A file is a series of frames, which add up to the hour. A frame is a length, a CRC-32 and an encoded
-//! [`HourOfCustomerDenials`]. A damaged frame loses the rest of its file. Appends are not synced, because the Raft log
-//! needs the disk more. The files of the denials by bucket have one frame each.
+//! [`HourOfCustomerDenials`]. A damaged frame loses the rest of its file. Appends are not synced, because the
+//! Raft log needs the disk more. The files of the denials by bucket have one frame each.
 
 use super::history::{DenialHistory, HourFileChange, HourNumber};
 use super::hour::HourOfCustomerDenials;
@@ -53,7 +53,9 @@ pub fn read_whole(folder: &Path, number: HourNumber) -> io::Result<Option<Vec<u8
     let mut bytes = Vec::new();
     match read_into(&folder.join(name(number)), &mut bytes) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.and_then(|_| Ok(Some(split_first_frame(&bytes).ok_or(ErrorKind::InvalidData)?.0.to_vec()))),
+        result => {
+            result.and_then(|_| Ok(Some(split_first_frame(&bytes).ok_or(ErrorKind::InvalidData)?.0.to_vec())))
+        }
     }
 }
 

@@ -7,7 +7,10 @@
 //! minutes, and only then do the largest hours drop counts. So a flood of denials damages only the hours in
 //! which it lasts.
 
-use super::hour::{DenialCountGroup, HourOfCustomerDenials, CustomerDenialCount, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX, minutes};
+use super::hour::{
+    CustomerDenialCount, DenialCountGroup, HourOfCustomerDenials, MINUTE_COUNTS_MAX, MINUTES, NAMES_MAX,
+    minutes,
+};
 use quorate_limiter::denial_log::{Detail, Minute, Refused, Tally};
 use quorate_quota::customers::{CustomerId, Customers, NAME_BYTES_MAX};
 use quorate_quota::verdict::Reason;
@@ -115,7 +118,8 @@ impl DenialHistory {
             more.names.extend(names);
             for ((customer, policy, reason), (requests, detail)) in by_cause {
                 let requests = requests.try_into().unwrap_or(u32::MAX);
-                let count = CustomerDenialCount { customer, policy, reason, first: at, last: at, requests, detail };
+                let count =
+                    CustomerDenialCount { customer, policy, reason, first: at, last: at, requests, detail };
                 more.parts[usize::from(customer_map.get(customer).is_none())].push(count);
             }
             for (part, from) in more.parts.iter_mut().zip([Refused::Anybody, Refused::Strangers]) {
@@ -200,7 +204,10 @@ impl DenialHistory {
     /// Takes the changes that bring the files up to date.
     pub fn take_changes(&mut self) -> Vec<(HourNumber, HourFileChange)> {
         let change = |number| {
-            (number, self.hours.get_mut(&number).map_or(HourFileChange::Remove, HourWithFileState::take_change))
+            (
+                number,
+                self.hours.get_mut(&number).map_or(HourFileChange::Remove, HourWithFileState::take_change),
+            )
         };
         std::mem::take(&mut self.changed).into_iter().map(change).collect()
     }
@@ -249,7 +256,10 @@ impl DenialHistory {
     }
 
     /// Each hour with its first minute, and a bit mask of its minutes that are `within` the range.
-    fn hours_in(&self, within: &Range<Minute>) -> impl Iterator<Item = (Minute, u64, &HourOfCustomerDenials)> {
+    fn hours_in(
+        &self,
+        within: &Range<Minute>,
+    ) -> impl Iterator<Item = (Minute, u64, &HourOfCustomerDenials)> {
         self.hours.iter().filter_map(move |(number, kept)| {
             let start = Minute(number.saturating_mul(HOUR));
             let wanted = (0..MINUTES).filter(|at| within.contains(&start.plus((*at).into())));

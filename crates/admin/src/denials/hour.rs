@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 pub const MINUTES: u8 = 60;
-/// The most [`CustomerDenialCount`]s that begin in one minute: first the limit for registered customers, then that for
-/// free users.
+/// The most [`CustomerDenialCount`]s that begin in one minute: first the limit for registered customers, then
+/// that for free users.
 pub const MINUTE_COUNTS_MAX: [usize; 2] = [4_096, 2_048];
 /// The most names of free users in one hour. Beyond that, only the half with the most denials is kept.
 pub const NAMES_MAX: usize = 1_024;
@@ -192,7 +192,8 @@ impl HourOfCustomerDenials {
 
     /// Drops the counts and names of the customers that `is_erased` selects. Returns whether it had any.
     pub fn erase(&mut self, is_erased: impl Fn(CustomerId) -> bool) -> bool {
-        let size = |hour: &Self| hour.names.len() + hour.parts.iter().map(DenialCountGroup::size).sum::<usize>();
+        let size =
+            |hour: &Self| hour.names.len() + hour.parts.iter().map(DenialCountGroup::size).sum::<usize>();
         let before = size(self);
         self.parts.iter_mut().for_each(|part| part.counts.retain(|count| !is_erased(count.customer)));
         self.names.retain(|id, _| !is_erased(*id));
@@ -204,7 +205,9 @@ impl HourOfCustomerDenials {
     fn keep_most_denied_names(&mut self) {
         let [_, free_users] = &self.parts;
         let mut ids = Vec::from_iter(self.names.keys().copied());
-        ids.sort_by_cached_key(|id| Reverse(free_users.of(*id).map(CustomerDenialCount::distinct).sum::<u64>()));
+        ids.sort_by_cached_key(|id| {
+            Reverse(free_users.of(*id).map(CustomerDenialCount::distinct).sum::<u64>())
+        });
         let kept = BTreeSet::from_iter(ids.into_iter().take(NAMES_MAX / 2));
         self.names.retain(|id, _| kept.contains(id));
     }

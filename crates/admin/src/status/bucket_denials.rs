@@ -77,8 +77,11 @@ fn selection(admin: &Admin, query: &DenialQuery) -> Result<DenialSelection, Buck
     let policy = query.policy.as_deref().map(|name| policy_id(admin, name)).transpose()?;
     query.bucket.as_deref().map(checked_bucket_id).transpose()?;
     let (active, now) = (admin.core().active(), denials::minute(admin));
-    let values =
-        query.tenants.iter().map(|text| stored_value_hashes(text, &active, admin.core().redaction())).collect();
+    let values = query
+        .tenants
+        .iter()
+        .map(|text| stored_value_hashes(text, &active, admin.core().redaction()))
+        .collect();
     // Another region's clock may be a little ahead.
     let (oldest, newest) = (now.plus(-DENIALS_KEPT_MINUTES), now.plus(1));
     let from = query.range.from.map_or(oldest, Minute::at).max(oldest);

@@ -3,7 +3,9 @@
 use super::bucket::ask_peers;
 use super::cluster::present;
 use crate::Admin;
-use crate::denials::{self, CustomerDenialTotal, DenialSpan, DenialSpans, DENIALS_KEPT_MINUTES, DENIALS_RANKED_MINUTES};
+use crate::denials::{
+    self, CustomerDenialTotal, DENIALS_KEPT_MINUTES, DENIALS_RANKED_MINUTES, DenialSpan, DenialSpans,
+};
 use quorate_limiter::active::ActivePolicies;
 use quorate_limiter::denial_log::{Detail, Minute};
 use quorate_quota::amount::Micros;
@@ -63,7 +65,10 @@ pub fn minutes_of(range: TimeRange) -> Range<Minute> {
     start..range.to.map_or(kept.end, |to| Minute::at(to - Micros(1)).plus(1)).max(start)
 }
 
-pub async fn last_hour_denials_here(admin: &Admin, customer: CustomerId) -> Option<RegionDenials<MinuteCount>> {
+pub async fn last_hour_denials_here(
+    admin: &Admin,
+    customer: CustomerId,
+) -> Option<RegionDenials<MinuteCount>> {
     let spans = read(admin, customer, last_minutes(60)).await?.newest(COUNTS_MAX);
     Some(RegionDenials::of(spans, |DenialSpan(minute, _, policy, reason, count, _)| {
         (minute, policy, reason, count)

@@ -23,7 +23,11 @@ pub fn erase_events(admin: &Admin) {
         (pool.erasures().last(), pool.erasures().after(seen).collect::<ErasedNames>())
     };
     if last > seen {
-        admin.overview.data().journal.erase(last, |id| names.contains(id), |text| is_reset_event_of(text, &names));
+        admin.overview.data().journal.erase(
+            last,
+            |id| names.contains(id),
+            |text| is_reset_event_of(text, &names),
+        );
         let feed = &admin.overview.feed;
         feed.publish(quorate_server::admin::document(&describe(admin)));
         feed.drop_messages();
@@ -45,6 +49,8 @@ pub fn hide_erased(admin: &Admin, reading: &mut MeterReading) {
     reading.buckets.retain(|of| of.idle == 0 || !names.matches_values_text(of.bucket, &of.label));
     let mut overview = admin.overview.data();
     for (_, report) in overview.peer_reports.values_mut().filter(|(at, _)| at.elapsed() >= STALE_AFTER) {
-        report.buckets.retain(|of| !names.matches_values_text(parse_bucket_id(&of.bucket).unwrap_or_default(), &of.what));
+        report.buckets.retain(|of| {
+            !names.matches_values_text(parse_bucket_id(&of.bucket).unwrap_or_default(), &of.what)
+        });
     }
 }

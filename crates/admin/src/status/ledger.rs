@@ -28,7 +28,9 @@ impl PoolAtTime<'_> {
     }
 
     pub fn lease(&self, bucket: BucketId, region: RegionId) -> Option<LeaseState> {
-        let Some(record) = self.record(bucket, region) else { return self.lease_kept_in_partition(bucket, region) };
+        let Some(record) = self.record(bucket, region) else {
+            return self.lease_kept_in_partition(bucket, region);
+        };
         let mut left = self.pool.cluster().lease_end(record) - self.raft_time;
         let (rate, mut burst) = record.offer();
         if record.is_allotment() {

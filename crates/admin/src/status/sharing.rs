@@ -92,8 +92,12 @@ pub fn update_metrics(admin: &Admin) {
         {
             for (result, rate) in [("asked", of.asked), ("admitted", of.admitted), ("yielded", of.yielded)] {
                 let tenant = of.tenant.clone().unwrap_or_else(|| OTHERS.into());
-                let labels =
-                    TenantResultLabels { policy: policy.name.to_string(), class: of.class.clone(), tenant, result };
+                let labels = TenantResultLabels {
+                    policy: policy.name.to_string(),
+                    class: of.class.clone(),
+                    tenant,
+                    result,
+                };
                 series.push((labels, rate as f64 / MICROS_PER_TOKEN as f64));
             }
         }

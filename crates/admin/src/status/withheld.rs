@@ -47,7 +47,8 @@ fn describe_all(
     let mut plans = find_plans(&pool, &of_all, now);
     let described = lasting.into_iter().map(|part| {
         let (id, plans) = (part.id, plans.remove(&part.id).unwrap_or_default());
-        let busy = (pool.is_scanning_buckets() && part.can_ever_be_given_back).then(|| BUSY_OBSTACLE.to_owned());
+        let busy =
+            (pool.is_scanning_buckets() && part.can_ever_be_given_back).then(|| BUSY_OBSTACLE.to_owned());
         let state = describe(&pool, part, plans, now);
         (
             id,

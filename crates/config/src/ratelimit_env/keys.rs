@@ -78,7 +78,10 @@ fn redis(variables: &mut Variables, standalone: bool) {
             format_duration(timeout.min(REDIS_TIMEOUT_MAX)),
         );
     }
-    if ["store.redis.url", "store.redis.url_file"].iter().any(|key| variables.is_overridden_by_file(key, REDIS_URL)) {
+    if ["store.redis.url", "store.redis.url_file"]
+        .iter()
+        .any(|key| variables.is_overridden_by_file(key, REDIS_URL))
+    {
         return;
     }
     let url = redis_url(variables);
@@ -194,7 +197,8 @@ fn telemetry(variables: &mut Variables) {
     if let Some(format) = variables.choice("LOG_FORMAT", &[("text", "text"), ("json", "json")]) {
         variables.set("telemetry.log", &["LOG_FORMAT"], format);
     }
-    if !variables.flag("TRACING_ENABLED") || variables.is_overridden_by_file("telemetry.otlp", &["TRACING_*"]) {
+    if !variables.flag("TRACING_ENABLED") || variables.is_overridden_by_file("telemetry.otlp", &["TRACING_*"])
+    {
         return;
     }
     if !variables.get_or("TRACING_EXPORTER_PROTOCOL", "http").eq_ignore_ascii_case("grpc") {

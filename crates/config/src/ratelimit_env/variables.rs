@@ -141,7 +141,9 @@ impl Variables {
     /// Sets a key to the mapping in a variable with comma-separated pairs. With `skips_others`, ignores items
     /// without the `separator`, as upstream does for some variables.
     pub(super) fn copy_pairs(&mut self, key: &str, name: &str, separator: char, skips_others: bool) {
-        let Some(pairs) = self.get(name).filter(|_| !self.is_overridden_by_file(key, &[name])) else { return };
+        let Some(pairs) = self.get(name).filter(|_| !self.is_overridden_by_file(key, &[name])) else {
+            return;
+        };
         for pair in pairs.split(',').filter(|pair| !skips_others || pair.contains(separator)) {
             let Some((entry, value)) = pair.split_once(separator) else {
                 return self.refuse(

@@ -9,8 +9,8 @@ use quorate_quota::amount::{Micros, Tokens};
 const PERSISTENT_RETRY_DENIALS: u8 = 3;
 /// How long callers must at first keep retrying after denials to count as insisting.
 const PERSISTENT_RETRY_TIME: Micros = Micros::seconds(2);
-/// The most that [`PERSISTENT_RETRY_TIME`] grows to. It doubles each time that the region books a turn at the bucket
-/// and the callers leave before they use it.
+/// The most that [`PERSISTENT_RETRY_TIME`] grows to. It doubles each time that the region books a turn at the
+/// bucket and the callers leave before they use it.
 const PERSISTENT_RETRY_TIME_MAX: Micros = Micros::seconds(16);
 /// A caller who was denied for lack of a lease retries within this time, given that `Retry-After` has whole
 /// seconds.
@@ -72,7 +72,15 @@ struct DenialStreak {
 impl Default for Denials {
     fn default() -> Self {
         let (since, last_at, retry, resumed_at, streak) = Default::default();
-        Self { since, last_at, retry, has_asked: false, resumed_at, streak, streak_required: PERSISTENT_RETRY_TIME }
+        Self {
+            since,
+            last_at,
+            retry,
+            has_asked: false,
+            resumed_at,
+            streak,
+            streak_required: PERSISTENT_RETRY_TIME,
+        }
     }
 }
 
@@ -82,7 +90,8 @@ impl Denials {
     pub(super) fn add(&mut self, at: Micros, cost: Tokens, retry_by: Micros) {
         let before = self.streak;
         if at > before.retry_by && before.has_booked {
-            let has_used_turns = before.last_at - before.first_at > self.streak_required + PERSISTENT_RETRY_TIME_MAX;
+            let has_used_turns =
+                before.last_at - before.first_at > self.streak_required + PERSISTENT_RETRY_TIME_MAX;
             let doubled = (self.streak_required + self.streak_required).min(PERSISTENT_RETRY_TIME_MAX);
             self.streak_required = if has_used_turns { PERSISTENT_RETRY_TIME } else { doubled };
         }

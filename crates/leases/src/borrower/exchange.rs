@@ -11,7 +11,8 @@ use super::types::{
 };
 use quorate_bugs::{Bug, planted};
 use quorate_pool::{
-    LeaseRecord, LeaseRequest, LeaseTenure, Op, RateRequest, TokenLeaseOptions, SlotRequest, WindowLeaseRequest,
+    LeaseRecord, LeaseRequest, LeaseTenure, Op, RateRequest, SlotRequest, TokenLeaseOptions,
+    WindowLeaseRequest,
 };
 use quorate_quota::amount::{DRIFT_PPM, Micros, Rate, Tokens};
 use quorate_quota::bucket::{Lease, LeaseEnd, Liveness, RateAndBurst};
@@ -23,8 +24,8 @@ const REQUEST_GAP_MIN: Micros = Micros::millis(200);
 const BACKOFF_MAX: Micros = Micros::seconds(2);
 /// How many urgent lease requests in a row may skip the usual gap.
 const URGENT_REQUESTS_IN_ROW_MAX: u8 = 4;
-/// The count of urgent lease requests (see `URGENT_REQUESTS_IN_ROW_MAX`) restarts after this long without any lease
-/// request.
+/// The count of urgent lease requests (see `URGENT_REQUESTS_IN_ROW_MAX`) restarts after this long without any
+/// lease request.
 const URGENT_COUNT_RESETS_AFTER: Micros = Micros::millis(500);
 /// An unanswered lease request counts as lost once this region has applied a log entry that is newer than the
 /// request by this time, or by three round trips if that is longer.
@@ -427,7 +428,8 @@ impl LeaseExchange {
         let is_early =
             self.sent.is_some() && self.in_flight().is_none() && age < self.backoff.max(REQUEST_GAP_MIN);
         self.urgent_requests_in_row =
-            if age >= URGENT_COUNT_RESETS_AFTER { 0 } else { self.urgent_requests_in_row }.saturating_add(is_early.into());
+            if age >= URGENT_COUNT_RESETS_AFTER { 0 } else { self.urgent_requests_in_row }
+                .saturating_add(is_early.into());
         let &LeasePlan { want, waiting, asks_more, .. } = plan;
         // The plan did not count the tokens that the replaced request returns. This request will get them
         // back.

@@ -88,8 +88,9 @@ impl<'a> PrepaidPlanner<'a> {
     fn new(input: &'a PlannerInput<'a>, view: QuotaView) -> Self {
         let state = input.state;
         let is_active = state.queued.is_positive() || state.now < input.last_demand + IDLE_AFTER;
-        let is_wanted_elsewhere =
-            view.others_wait || view.overdrawn || view.is_drained && !state.pool.cluster().has_one_serving_region();
+        let is_wanted_elsewhere = view.others_wait
+            || view.overdrawn
+            || view.is_drained && !state.pool.cluster().has_one_serving_region();
         let balance = if is_wanted_elsewhere {
             Tokens::ZERO
         } else {
@@ -147,7 +148,9 @@ impl<'a> PrepaidPlanner<'a> {
         let most_held =
             held_max(input, (view.left + state.level - self.queued()).or_zero()).min(self.most_held);
         let want = self.queued()
-            + state.scale().down(self.stock.max(input.anticipated_queue_cost()).min(most_held.percent(STOCK_PERCENT)));
+            + state
+                .scale()
+                .down(self.stock.max(input.anticipated_queue_cost()).min(most_held.percent(STOCK_PERCENT)));
         is_useful.then(|| LeasePlan { shortfall: lacks, is_urgent, ..self.ask(want) })
     }
 

@@ -152,7 +152,8 @@ impl<'a> QuotaPlanner<'a> {
     /// Whether the level in the pool's record is so far from the real one that the region must report it.
     fn is_level_unreported(&self) -> bool {
         let (state, exchange) = (self.input.state, self.input.exchange);
-        let is_reported = (self.level_assumed_by_others()..=self.view.unspent_here).contains(&state.level.or_zero())
+        let is_reported = (self.level_assumed_by_others()..=self.view.unspent_here)
+            .contains(&state.level.or_zero())
             && !exchange.is_resized(state)
             && !(self.view.is_budget && (self.input.doubts_level || debts::is_understated(state)));
         // Only a lease request creates a record, and a cut-off region's would not arrive.
@@ -176,13 +177,18 @@ impl<'a> QuotaPlanner<'a> {
             let is_claimed = view.unmet >= lacks && input.exchange.awaits_pushes(state);
             // Other regions return their spare tokens when they see that a request waits here.
             let is_useful = view.left.is_positive() || view.elsewhere.is_positive() && !is_claimed;
-            let crowd = if self.is_scarce { Tokens::ZERO } else { input.anticipated_queue_cost().min(self.most_held) };
+            let crowd = if self.is_scarce {
+                Tokens::ZERO
+            } else {
+                input.anticipated_queue_cost().min(self.most_held)
+            };
             let want = queued + self.stock.max(crowd);
             let is_urgent =
                 view.left.is_positive() || state.waiting().is_positive() && !input.exchange.is_backing_off();
             return is_useful.then_some(LeasePlan { want, shortfall: lacks, is_urgent, ..plan });
         }
-        let is_first_visit = state.is_short_of_ledgers && state.pool.ledgers().policy_of(state.bucket).is_none();
+        let is_first_visit =
+            state.is_short_of_ledgers && state.pool.ledgers().policy_of(state.bucket).is_none();
         let is_low = self.is_active && state.level < self.low_water && !is_first_visit;
         (is_low && view.left.is_positive()).then_some(LeasePlan { want: self.stock, ..plan })
     }

@@ -35,7 +35,7 @@ use super::types::{LeaseCeiling, LeasePlan, MaintenanceRequest};
 use quorate_pool::{DemandMix, RateView, RegionDemand, TargetStock, TurnsView, keeps_to_fair_rate_share};
 use quorate_quota::amount::{Micros, Rate, Tokens};
 use quorate_quota::bucket::ShrinkTarget;
-use quorate_quota::lease_times::{TURN_TAKING_REFILL_MAX, LEASE_IMBALANCE_TIME_MAX};
+use quorate_quota::lease_times::{LEASE_IMBALANCE_TIME_MAX, TURN_TAKING_REFILL_MAX};
 use quorate_quota::policy::empty_burst_max;
 
 /// A bucket counts as slow if its rate takes longer than this to fill its burst.
@@ -117,8 +117,8 @@ struct RatePlanner<'a> {
     is_slow: bool,
     /// The bucket takes seconds to refill the cost of one request.
     refills_request_slowly: bool,
-    /// Regions ask only for tokens, not for rate, because the bucket `refills_request_slowly` and several of them use it.
-    /// Leased rate would leave each region with a useless fraction of a request's cost.
+    /// Regions ask only for tokens, not for rate, because the bucket `refills_request_slowly` and several of
+    /// them use it. Leased rate would leave each region with a useless fraction of a request's cost.
     takes_tokens_only: bool,
     /// Other regions ask for more than the bucket's rate, while this region's demand fits in its fair share.
     is_low_demand_region: bool,
@@ -221,8 +221,9 @@ impl<'a> RatePlanner<'a> {
         };
         let turns = view.is_shared.then(turns).flatten();
         let stock = state.pool.stock(state.policy, state.bucket, state.raft_time(), input.largest_cost);
-        let is_steady =
-            !fills_slowly && !takes_tokens_only && keeps_to_fair_rate_share(division.rate, input.largest_cost, input.mix);
+        let is_steady = !fills_slowly
+            && !takes_tokens_only
+            && keeps_to_fair_rate_share(division.rate, input.largest_cost, input.mix);
         let is_flooded = view.is_contended && view.is_shared && is_steady;
         let is_denying = input.denying_for > OVERLOADED_AFTER || input.kept_back.is_positive();
         let is_low_demand_region = is_flooded && view.is_met && demand.is_positive();
@@ -475,7 +476,11 @@ impl<'a> RatePlanner<'a> {
         let spare = (self.spare_tokens() - self.round_trip_cost).or_zero();
         let kept = if input.state.now < input.stops_at { spare.percent(50) } else { Tokens::ZERO };
         let tokens = self.round_if_tokens_only(spare - kept).max(lacked).min(spare);
-        let tokens = if self.is_low_demand_region { tokens.min((self.burst - self.view.due).or_zero()) } else { tokens };
+        let tokens = if self.is_low_demand_region {
+            tokens.min((self.burst - self.view.due).or_zero())
+        } else {
+            tokens
+        };
         let missing = lacked.min(input.largest_cost) - self.view.free_tokens;
         if lacked.is_positive() && tokens >= missing.percent(25) { tokens } else { Tokens::ZERO }
     }
@@ -489,7 +494,8 @@ impl<'a> RatePlanner<'a> {
         let needed = if is_nearly_full { self.burst.percent(NEEDED_IF_FULL_PERCENT) } else { Tokens::MAX };
         // Keep the burst that holds the tokens which have just arrived for waiting requests.
         let awaited = self.input.state.waiting().min(self.input.state.level);
-        let above = self.burst - view.attainable_fair_burst.min(needed).max(self.useful_burst_min()).max(awaited);
+        let above =
+            self.burst - view.attainable_fair_burst.min(needed).max(self.useful_burst_min()).max(awaited);
         // Limit the tolerated excess, since a small part of this lease may be a large part of the share of a
         // region with low demand.
         let noticed_elsewhere =
@@ -504,7 +510,8 @@ impl<'a> RatePlanner<'a> {
         let (input, state, view) = (self.input, self.input.state, &self.view);
         let is_debt_due = self.debt_due_at().is_some_and(|at| at <= state.now);
         let has_callers = input.is_used_since_request && state.now < input.last_demand + IDLE_AFTER;
-        let is_used = state.queued.is_positive() || has_callers || is_debt_due || self.has_lease_grown_for_retry();
+        let is_used =
+            state.queued.is_positive() || has_callers || is_debt_due || self.has_lease_grown_for_retry();
         if !is_used
             || self.is_first_visit()
             || state.level >= self.half_capacity().max(self.safe_level()).max(state.queued)
@@ -514,7 +521,11 @@ impl<'a> RatePlanner<'a> {
         let shortfall = self.shortfall();
         let from_pool = self.is_pool_worth_asking(shortfall);
         let from_others = shortfall.is_positive() && self.may_others_spare_tokens();
-        let slack = if input.mix.is_some() && !self.is_low_demand_region { SHARED_BUCKET_SLACK_PERCENT } else { SLACK_PERCENT };
+        let slack = if input.mix.is_some() && !self.is_low_demand_region {
+            SHARED_BUCKET_SLACK_PERCENT
+        } else {
+            SLACK_PERCENT
+        };
         let is_short = view.due > self.burst + self.burst.percent(slack) + Tokens(1)
             && (shortfall.is_positive() || self.is_low_demand_region);
         let is_doubted = state.is_lease_doubted();
@@ -546,7 +557,9 @@ impl<'a> RatePlanner<'a> {
     /// Whether to skip the bucket's first lease. The region does so while the pool is short of room for
     /// per-bucket ledgers, unless a request is queued.
     fn is_first_visit(&self) -> bool {
-        self.input.state.is_short_of_ledgers && !self.burst.is_positive() && !self.input.state.queued.is_positive()
+        self.input.state.is_short_of_ledgers
+            && !self.burst.is_positive()
+            && !self.input.state.queued.is_positive()
     }
 
     /// Whether a denied caller is expected to retry, and the pool has since added to this region's lease.
@@ -564,7 +577,8 @@ impl<'a> RatePlanner<'a> {
         let is_low = state.level < self.burst_swap_level()? && input.is_used_since_request;
         let is_pool_answering = !state.is_cut_off && input.exchange.unanswered().is_none();
         let is_soon_full = view.free_tokens + input.round_trip_cost(view.whole.0) >= view.free_burst;
-        let is_new = input.exchange.has_asked() && state.now < input.exchange.requested_at() + BURST_SWAP_MIN_GAP;
+        let is_new =
+            input.exchange.has_asked() && state.now < input.exchange.requested_at() + BURST_SWAP_MIN_GAP;
         if !is_low || !is_pool_answering || !is_soon_full || is_new {
             return None;
         }
@@ -657,7 +671,8 @@ impl<'a> RatePlanner<'a> {
     fn least_claim(&self) -> Tokens {
         let overflowing = self.view.held_elsewhere.1.percent(50).max(self.input.largest_cost);
         let beyond_shares = self.view.needed_elsewhere + self.input.largest_cost;
-        let least = if self.is_overloaded() && !self.is_low_demand_region { overflowing } else { Tokens::ZERO };
+        let least =
+            if self.is_overloaded() && !self.is_low_demand_region { overflowing } else { Tokens::ZERO };
         if self.is_beyond_share { least.max(beyond_shares) } else { least }
     }
 
@@ -715,7 +730,8 @@ impl<'a> RatePlanner<'a> {
         let (input, state) = (self.input, self.input.state);
         let has_waited =
             !state.waiting().is_positive() && !input.is_used_since_request && self.is_record_relied_on();
-        let waited = Some(input.exchange.cost_waiting_at_request()).filter(|cost| has_waited && cost.is_positive());
+        let waited =
+            Some(input.exchange.cost_waiting_at_request()).filter(|cost| has_waited && cost.is_positive());
         let cost = input.retry_cost().filter(|_| self.has_lease_grown_for_retry()).or(waited);
         // Do not count refill as a difference, although the record presumes that demand has used it.
         let refill = self.demand.min(self.rate).during(state.now - input.exchange.requested_at());
@@ -791,7 +807,9 @@ impl<'a> RatePlanner<'a> {
                 self.is_record_relied_on()
                     && !self.view.is_contended
                     && spare - self.view.spare_on_record
-                        > self.error_max(LEASE_IMBALANCE_TIME_MAX).max(self.input.largest_charge.min(self.burst.percent(5)))
+                        > self
+                            .error_max(LEASE_IMBALANCE_TIME_MAX)
+                            .max(self.input.largest_charge.min(self.burst.percent(5)))
             }
         }
     }

@@ -400,7 +400,8 @@ impl<'a> SlotPlanner<'a> {
         let is_understated = view.awaited.is_positive() && state.level > view.level_on_record - view.awaited;
         let is_due_now = (is_scarce || is_understated || input.has_refund) && !self.is_overloaded()
             || !input.exchange.has_asked();
-        let soonest = if state.waiting().is_positive() { state.now + SERVED_CHECK_INTERVAL } else { state.now };
+        let soonest =
+            if state.waiting().is_positive() { state.now + SERVED_CHECK_INTERVAL } else { state.now };
         Some(if is_due_now { soonest } else { input.exchange.requested_at() + REPORT_WITHIN })
     }
 

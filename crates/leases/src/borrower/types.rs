@@ -93,7 +93,8 @@ impl BorrowerInput<'_> {
         self.waiting() > if self.kind == LeaseKind::Slots { self.level.or_zero() } else { self.level }
     }
 
-    /// Whether the store may have dropped the lease that the pool counts: see [`Self::leases_doubted_before`].
+    /// Whether the store may have dropped the lease that the pool counts: see
+    /// [`Self::leases_doubted_before`].
     pub(super) fn is_lease_doubted(&self) -> bool {
         self.pool
             .lease(self.bucket, self.region)

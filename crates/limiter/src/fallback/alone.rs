@@ -27,7 +27,7 @@ pub use hand_back::hand_back;
 use crate::charge::ChargeKind;
 use crate::judge::{self, View};
 use crate::line::{Fallback, Line, TakeTerms, TokenSource};
-use crate::look::{LONG_QUOTA_LEVEL_AGE_MAX, LEVEL_AGE_MAX};
+use crate::look::{LEVEL_AGE_MAX, LONG_QUOTA_LEVEL_AGE_MAX};
 use crate::order::Order;
 use crate::state::Core;
 use crate::state::alone_buckets::AloneBucket;

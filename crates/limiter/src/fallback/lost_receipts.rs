@@ -43,7 +43,11 @@ pub enum SettlementOrigin {
 
 /// The part of a line that must still be charged to the store after [`refund`] has run. `has_refunded` says
 /// whether that call subtracted anything from the usage.
-pub fn charge_left_after_refund<'a>(line: &Line<'a>, origin: SettlementOrigin, has_refunded: bool) -> Option<LineCharge<'a>> {
+pub fn charge_left_after_refund<'a>(
+    line: &Line<'a>,
+    origin: SettlementOrigin,
+    has_refunded: bool,
+) -> Option<LineCharge<'a>> {
     let mut charge = LineCharge { portion: None, ..LineCharge::clone(line) };
     usage::label_if_unlabelled(&mut charge);
     let counter = line.counter.as_deref().filter(|_| line.cost() < Tokens::ZERO);
@@ -99,7 +103,9 @@ pub async fn refund(
         if elsewhere > 0 {
             let advanced = line.cost().max(-line.scale().tokens(elsewhere));
             take.usage.extend(
-                usage::refund_of_lost_usage(line, elsewhere).into_iter().chain(usage::advance(line, advanced)),
+                usage::refund_of_lost_usage(line, elsewhere)
+                    .into_iter()
+                    .chain(usage::advance(line, advanced)),
             );
             take.edition = line.policy.edition;
         }

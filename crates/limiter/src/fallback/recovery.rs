@@ -109,6 +109,7 @@ fn tokens_coming(line: &Line<'_>, view: &View) -> Tokens {
     let all = if is_whole { in_pool } else { in_pool + view.incoming };
     // The store may have an allotment before the lease loop, or a replica, has heard that it has arrived.
     let allotted = line.window().and(line.stored()).map(|stored| stored.cap - line.share().cap());
-    let unallotted = allotted.zip(view.recent_reach()).map(|(tokens, reach)| reach.balance_outside_store(tokens));
+    let unallotted =
+        allotted.zip(view.recent_reach()).map(|(tokens, reach)| reach.balance_outside_store(tokens));
     unallotted.map_or(all, |tokens| all.min(tokens.or_zero())) - line.owed
 }

@@ -12,7 +12,7 @@ use super::view::{BucketLosses, View};
 use crate::line::{Line, StoreAnswer};
 use quorate_pool::{Reach, ReachReading, Turn, UncoveredDebt};
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_quota::lease_times::{LIVENESS_MIN, TURN_TAKING_REFILL_MAX, LEASE_IMBALANCE_TIME_MAX};
+use quorate_quota::lease_times::{LEASE_IMBALANCE_TIME_MAX, LIVENESS_MIN, TURN_TAKING_REFILL_MAX};
 use quorate_quota::policy::KEPT_PERCENT;
 
 /// The funds of a line's token bucket, from the store's answer and the region's `view`.
@@ -31,8 +31,11 @@ pub(super) fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View) -> Funds
         reach.out_of_reach() == Tokens::ZERO && reach.counted() <= stored.cap - policy.shape.cap
     };
     let is_small = policy.is_slow() || !view.is_blocked && view.reach().is_some_and(knows_none);
-    let lost =
-        if is_small { view.losses.lost_of_reserve } else { view.losses.lost_of_whole_limit.max(view.losses.lost_of_reserve) };
+    let lost = if is_small {
+        view.losses.lost_of_reserve
+    } else {
+        view.losses.lost_of_whole_limit.max(view.losses.lost_of_reserve)
+    };
     let withheld = lost.max(BucketLosses::with_missed_refill(line, view.losses.lost_in_every_bucket(line)));
     // A cost above today's capacity fits only once a change of the policy has settled. Until then the tokens
     // count as withheld.
@@ -71,8 +74,8 @@ fn connected(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket
     };
     // If the caller must wait long, the lease becomes idle and is returned. Then only the reserve's rate
     // refills the store.
-    let may_shrink =
-        leased.is_positive() && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(LEASE_IMBALANCE_TIME_MAX);
+    let may_shrink = leased.is_positive()
+        && own.time_for(line.cost_to_judge() + line.kept_in_store()) > Some(LEASE_IMBALANCE_TIME_MAX);
     let reserve = IdleBucket { rate: line.policy.shape.rate(), cap: line.policy.shape.cap, ..own };
     // An overloaded region may have to leave tokens to the other regions. It must then not spend its
     // overdraft on the assumption that their reserves are unspent.
@@ -96,10 +99,10 @@ fn growth(line: &Line<'_>, view: &View, own: IdleBucket, level: Tokens) -> Growt
     let policy = &*line.policy;
     // The reserve's own refill is left out, since it stops once the region's bucket is full.
     let rate = policy.pool_rate().max(own.rate - policy.shape.rate());
-    // Another region's idle lease may be full, and waste refill for `LEASE_IMBALANCE_TIME_MAX` before it is returned. So
-    // the forecast starts that much lower. The exception is a bucket that refills so fast that regions take
-    // turns with it, where a late retry would miss the turn. Its forecast is lowered by at most the other
-    // regions' reserves.
+    // Another region's idle lease may be full, and waste refill for `LEASE_IMBALANCE_TIME_MAX` before it is
+    // returned. So the forecast starts that much lower. The exception is a bucket that refills so fast that
+    // regions take turns with it, where a late retry would miss the turn. Its forecast is lowered by at most
+    // the other regions' reserves.
     let (cost, lost) = (level_needed(line), rate.during(LEASE_IMBALANCE_TIME_MAX));
     let is_shared = view.reach().is_some_and(|reach| reach.details().is_leased_elsewhere);
     let lost = match rate.during(TURN_TAKING_REFILL_MAX) < cost {
@@ -157,7 +160,8 @@ fn kept_lease_refill(line: &Line<'_>, own: IdleBucket) -> Option<IdleBucket> {
 fn blocked(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: IdleBucket) -> Funds {
     let lacks_here = stored.cap - stored.level - view.losses.lost_of_reserve;
     let stranded_before = view.reach().map_or(Tokens::ZERO, |reach| reach.out_of_reach());
-    let used = (tokens_known_used(line, stored, view, view.cut_off_for) - stranded_before).max(lacks_here).or_zero();
+    let used =
+        (tokens_known_used(line, stored, view, view.cut_off_for) - stranded_before).max(lacks_here).or_zero();
     let whole =
         IdleBucket { level: line.size() - used, rate: line.policy.whole_shape().rate(), cap: Tokens::MAX };
     Funds {

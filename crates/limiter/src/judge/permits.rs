@@ -13,7 +13,8 @@ use quorate_quota::verdict::RETRY_HINT;
 /// The funds of a pooled concurrency limit. `span` is the time for which the store keeps a permit.
 pub fn funds(line: &Line<'_>, stored: &StoreAnswer, view: &View, span: Micros) -> Funds {
     let (policy, reach) = (&*line.policy, view.reach().unwrap_or_default());
-    let lost_here = if view.losses.is_within(span) { policy.share.burst } else { view.losses.lost_of_reserve };
+    let lost_here =
+        if view.losses.is_within(span) { policy.share.burst } else { view.losses.lost_of_reserve };
     let (largest_cost, in_pool) =
         (policy.settled_cap().max(line.max_level()), view.level_or_guess(line).or_zero());
     let unsettled = (largest_cost - line.max_level()).max(view.losses.lost_in_every_bucket(line));

@@ -85,14 +85,14 @@ fn pooled(line: &Line<'_>, stored: &StoreAnswer, view: &View, own: Funds) -> Fun
         }
         _ if line.has_remote_debt() => in_remote_debt(line, view, allotted, funds),
         _ if view.is_blocked || line.terms.is_alone() => {
-            let outside =
-                tokens_outside_max(line, view, allotted).unwrap_or_else(|| guess_tokens_outside(line, view, allotted));
+            let outside = tokens_outside_max(line, view, allotted)
+                .unwrap_or_else(|| guess_tokens_outside(line, view, allotted));
             Funds { leasable: outside.min(Tokens::ZERO), stranded: outside.or_zero(), ..funds }
         }
         _ => {
             let leasable = tokens_certainly_outside(line, view, allotted);
-            let outside =
-                tokens_outside_max(line, view, allotted).unwrap_or_else(|| tokens_outside_by_usage(line, view, allotted));
+            let outside = tokens_outside_max(line, view, allotted)
+                .unwrap_or_else(|| tokens_outside_by_usage(line, view, allotted));
             let is_guessed = view.reach_reading.is_none() && view.allottable.is_none();
             let lease = Some(ExpectedLease {
                 is_taken_by_others: line.was_refused() && is_guessed,
@@ -134,7 +134,9 @@ fn tokens_certainly_outside(line: &Line<'_>, view: &View, allotted: Tokens) -> T
         (_, None) if line.policy.is_sole => {
             view.level_or_guess(line).min(tokens_outside_by_usage(line, view, allotted))
         }
-        (_, None) => (view.level_or_guess(line) - line.standing).min(tokens_outside_by_usage(line, view, allotted)),
+        (_, None) => {
+            (view.level_or_guess(line) - line.standing).min(tokens_outside_by_usage(line, view, allotted))
+        }
     };
     if is_budget || line.policy.is_sole { level } else { level.or_zero() }
 }

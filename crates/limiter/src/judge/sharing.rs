@@ -8,7 +8,7 @@ use super::funds::Funds;
 use super::growth::{AboveFloor, Growth};
 use super::view::View;
 use crate::charge::ChargeKind;
-use crate::fair_share::{RequestFloor, Paused};
+use crate::fair_share::{Paused, RequestFloor};
 use crate::line::{Line, StoreAnswer};
 use quorate_quota::amount::{Micros, Tokens};
 
@@ -38,7 +38,8 @@ pub(super) fn above_floor(mut funds: Funds, kept: &RequestFloor, stored: &StoreA
         Growth::AboveFloor(Box::new(AboveFloor { growth, floor: kept.floor, size, outside }))
     };
     // A region that already has its fair share of an overloaded bucket gets no more of the refill.
-    let has_share = view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_rate_left_to_others());
+    let has_share =
+        view.reach().is_some_and(|reach| reach.claiming(view.least_claim).is_rate_left_to_others());
     let own_growth = above(funds.own_growth.clone(), kept.size, kept.still_in_pool(stored.cap));
     let growth = match own_growth.time_for(kept.cost).filter(|_| has_share) {
         Some(_) => Growth::Never,

@@ -235,7 +235,8 @@ impl ActivePolicies {
                 policy.versions =
                     changes::versions((former, before.customers.layouts.get(&policy.id)), policy, now);
             }
-            policy.changes = BucketLimitHistory::of_policy(policy).changes(policy.shape, None, self.customers.region);
+            policy.changes =
+                BucketLimitHistory::of_policy(policy).changes(policy.shape, None, self.customers.region);
         }
         if before.is_known() && self.policies().any(changes::tracks_customer_limits) {
             let (old, new) = (&before.customers, &mut self.customers);

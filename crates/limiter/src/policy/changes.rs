@@ -201,7 +201,8 @@ impl<'a> BucketLimitHistory<'a> {
     fn kept_until(&self, index: usize) -> Micros {
         let (own, later) = (&self.periods[index], &self.periods[index..]);
         // A bucket with a pool expires by the rate of its reserve alone.
-        let lasts = if own.policy.mode == Mode::Split { time_until_surely_full(&own.limit) } else { KEEP_MAX };
+        let lasts =
+            if own.policy.mode == Mode::Split { time_until_surely_full(&own.limit) } else { KEEP_MAX };
         let limits = later.iter().skip(1).map(|period| &period.limit).chain([&self.present]);
         later.iter().zip(limits).fold(own.until + lasts, |kept, (ended, next)| match ended.until < kept {
             true => kept.max(ended.until + time_until_surely_full(next)),

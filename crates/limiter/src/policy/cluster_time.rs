@@ -259,7 +259,11 @@ impl ClusterTime {
         if set_backs == self.set_backs() {
             return self.set_anchor(Some(anchor));
         }
-        let own = if self.anchors.load().is_some() { anchor.unpaused } else { self.steady.load().read_without_cluster_time() };
+        let own = if self.anchors.load().is_some() {
+            anchor.unpaused
+        } else {
+            self.steady.load().read_without_cluster_time()
+        };
         self.set_back(Anchors { set_backs, ..Anchors::first(anchor, own, Micros::ZERO) });
     }
 
@@ -369,7 +373,8 @@ impl ClusterTime {
     pub fn resume(&self, saved: &Anchors, ahead: Micros) {
         let (saved, mono) = (saved.on_clock(Micros::ZERO - ahead), clock::now());
         let anchor = Anchor { wall: saved.anchor.at(mono), unpaused: saved.anchor.ahead() + mono, mono };
-        let mut resumed = self.first(anchor, self.steady.load().read_without_cluster_time()).merged_with(&saved, mono);
+        let mut resumed =
+            self.first(anchor, self.steady.load().read_without_cluster_time()).merged_with(&saved, mono);
         if let Some(used) = self.published.load().as_deref() {
             resumed = resumed.merged_with(used, mono);
         }
@@ -424,8 +429,9 @@ impl ClusterTime {
     /// Whether a window that the region has entered is over, or lies ahead again after a set-back.
     #[must_use]
     pub fn has_left(&self, window: Window) -> bool {
-        self.now()
-            .is_some_and(|now| window.end <= now || self.set_backs() > 0 && now + CLOCK_MISMATCH_MIN < window.start)
+        self.now().is_some_and(|now| {
+            window.end <= now || self.set_backs() > 0 && now + CLOCK_MISMATCH_MIN < window.start
+        })
     }
 
     /// The window's start and end in the form that the store needs. `None` while cluster time is unknown.

@@ -17,7 +17,9 @@ use quorate_quota::counted::{Allowance, CountAction, CountKind, LeasedPermits};
 use quorate_quota::lease_times::CATCH_UP_MAX;
 use quorate_quota::limit::{Limit, Period};
 use quorate_quota::policy::{Division, OnPartition, Policy, Share, unleased_deficit_max};
-use quorate_store::{AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowLossEvents};
+use quorate_store::{
+    AccountedCharges, Charge, ChargeWindow, CountCharge, Take, TakeCharge, WindowLossEvents,
+};
 use quorate_telemetry::{Metrics, PolicyMetrics};
 use std::sync::Arc;
 

@@ -29,7 +29,8 @@ impl ActivePolicies {
             plans.sort_unstable();
             plans.dedup();
             for plan in plans {
-                let past = BucketLimitHistory::on_terms(policy, &CustomerTerms { plan, ..CustomerTerms::default() });
+                let past =
+                    BucketLimitHistory::on_terms(policy, &CustomerTerms { plan, ..CustomerTerms::default() });
                 past.add_slowdowns(&mut all, self.customers.layouts.get(&policy.id), self.customers.region);
             }
         }

@@ -255,7 +255,11 @@ impl NewBucketLimit {
         now: Micros,
     ) -> Result<(), Micros> {
         if refusal == CreationRefusal::Full {
-            let room = if self.stored() / 2 < self.stored_max() { self.stored_max() / EXTRA_ROOM_DIVISOR } else { 0 };
+            let room = if self.stored() / 2 < self.stored_max() {
+                self.stored_max() / EXTRA_ROOM_DIVISOR
+            } else {
+                0
+            };
             let size = usize::try_from(room).unwrap_or(usize::MAX) / daemons.max(1);
             return self.beyond_cap.take(room_user, size, lasts.max(ROOM_LASTS_MIN), now);
         }

@@ -95,7 +95,9 @@ impl PoolView {
     /// On a member: the tokens that the region could get for a bucket by waiting for leases. `None` if the
     /// pool is busy or the limit is gone.
     pub fn reach(&self, policy: u32, bucket: BucketId, known: KnownCapacity<'_>) -> Option<Reach> {
-        self.read(|pool, now, me| pool.reach_with_known_capacity((policy, bucket, known), self.time_in(pool, now), me))?
+        self.read(|pool, now, me| {
+            pool.reach_with_known_capacity((policy, bucket, known), self.time_in(pool, now), me)
+        })?
     }
 
     /// The Raft time at which to read the pool. It stands still while the region is cut off, since the expiry

@@ -92,7 +92,12 @@ impl StoreRecovery {
 
     /// After a recent data loss, reserves the `cost` in this daemon's in-memory count of admitted tokens.
     /// `None` if there was no such loss, or if the cost would take that count over the limit.
-    pub fn set_aside(&self, policy: &ActivePolicy, bucket: BucketId, cost: Tokens) -> Option<ReservedCost<'_>> {
+    pub fn set_aside(
+        &self,
+        policy: &ActivePolicy,
+        bucket: BucketId,
+        cost: Tokens,
+    ) -> Option<ReservedCost<'_>> {
         let (mut spent, refill) = (lock(&self.spent), LimitRefill::of(policy, clock::now()));
         if !self.follows_loss()
             || spent.of(&bucket, refill) + cost.max(policy.policy.scale.one()) > refill.cap

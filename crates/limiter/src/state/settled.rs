@@ -9,7 +9,8 @@ use quorate_clock as clock;
 use quorate_quota::amount::Micros;
 use quorate_store::maps::ProcessKeyedHasher;
 use quorate_store::{
-    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep, Store,
+    FoundReceipt, ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptLimits, ReceiptRetention, ReceiptStep,
+    Store,
 };
 use std::collections::HashMap;
 use std::sync::Mutex;

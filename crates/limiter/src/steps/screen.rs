@@ -159,7 +159,8 @@ fn without_room(
         let line = order.lines.get(new.line)?;
         let (room_user, lasts): (Option<RoomUser>, _) =
             (customer.map(|id| (id, line.policy.id)), lifetime(line));
-        let wait = match room_user.map(|room_user| limit.take_extra_bucket_room(refusal, (room_user, daemons), lasts, now))
+        let wait = match room_user
+            .map(|room_user| limit.take_extra_bucket_room(refusal, (room_user, daemons), lasts, now))
         {
             Some(Ok(())) => {
                 limit.recent.insert(&new.name, now);

@@ -6,7 +6,7 @@
 //! is the region's Redis, or its in-memory substitute.
 
 use crate::charge::{ChargeKind, ChargeRule, LineCharge};
-use crate::fair_share::{FairShare, RequestFloor, Paused, SharingState};
+use crate::fair_share::{FairShare, Paused, RequestFloor, SharingState};
 use crate::line::{Line, TakeTerms, TokenSource};
 use crate::order::{Order, OrderOutcome};
 use crate::state::Core;
@@ -18,7 +18,7 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, Overdraw};
 use quorate_quota::limit::Limit;
 use quorate_quota::matching::Request;
-use quorate_quota::policy::{Class, Floor, TenantInClass, Sharing};
+use quorate_quota::policy::{Class, Floor, Sharing, TenantInClass};
 use quorate_quota::verdict::{LimitVerdict, Reason};
 
 /// The paused buckets among these `charges`, by their ids without a window. A refund is never paused.
@@ -77,7 +77,14 @@ fn fair_share(core: &Core, request: &Request<'_>, line: &Line<'_>) -> Option<Fai
     });
     let bucket = core.shares().get_or_insert(line.policy.id, line.bucket(), *limit);
     let sharer = TenantInClass { class, tenant };
-    Some(FairShare { bucket, sharer, name, kept_back: None, is_cost_in_flight: false, is_demand_counted: false })
+    Some(FairShare {
+        bucket,
+        sharer,
+        name,
+        kept_back: None,
+        is_cost_in_flight: false,
+        is_demand_counted: false,
+    })
 }
 
 /// Counts each shared line's cost as taken, and sets the floor that it must leave. Call this before each
@@ -172,7 +179,8 @@ pub fn after_take(core: &Core, order: &mut Order<'_>) {
         let is_raised = is_taken && line.rule == ChargeRule::Fitting;
         let next = sharing_if_fair_by(line).filter(|_| is_raised).map(|sharing| fair_share.floor(sharing));
         let Some(fair_share) = line.fair_share_mut() else { continue };
-        (fair_share.is_cost_in_flight, fair_share.is_demand_counted) = (false, fair_share.is_demand_counted || asks);
+        (fair_share.is_cost_in_flight, fair_share.is_demand_counted) =
+            (false, fair_share.is_demand_counted || asks);
         if let Some((kept_back, floor)) = fair_share.kept_back.as_mut().zip(next) {
             kept_back.floor = floor;
         }

@@ -18,7 +18,9 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::customers::CustomerId;
 use quorate_quota::matching::MatchedCharge;
-use quorate_quota::usage::{AdvanceLabel, PaidQuotaWindow, Payer, REPORT_WITHIN, UsageLabel, combined_bucket_id};
+use quorate_quota::usage::{
+    AdvanceLabel, PaidQuotaWindow, Payer, REPORT_WITHIN, UsageLabel, combined_bucket_id,
+};
 use quorate_quota::verdict::{LimitVerdict, Payment};
 use quorate_store::{ReceiptRetention, ReceiptStep, StoreError, UsageCharge, UsageRefund};
 use smallvec::SmallVec;
@@ -253,7 +255,8 @@ pub fn charged_plan(core: &Core, order: &Order<'_>, payers: Payers) -> Option<Ch
             label: line.counter.as_ref().map(|counter| counter.label.to_vec()).unwrap_or_default(),
         })
     };
-    let step = order.step.as_ref().filter(|step| step.kept == ReceiptRetention::AsUsual && !order.is_report());
+    let step =
+        order.step.as_ref().filter(|step| step.kept == ReceiptRetention::AsUsual && !order.is_report());
     let receipt = step.filter(|step| step.estimate.is_none()).zip(core.time().now());
     Some(ChargedPlan {
         payers: order.lines[payers.all()].iter().map(found).collect::<Option<_>>()?,

@@ -14,7 +14,9 @@ use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{AbsentBucket, BucketId, DebtRule, EXACT_MAX};
 use quorate_quota::counted::{Allowance, CountAction, whole_cost};
 use quorate_quota::policy::OnStoreFailure;
-use quorate_store::{CHARGES_MAX, Charge, CountCharge, LateAnswerRule, Store, StoreError, Take, TakeCharge, Taken};
+use quorate_store::{
+    CHARGES_MAX, Charge, CountCharge, LateAnswerRule, Store, StoreError, Take, TakeCharge, Taken,
+};
 use quorate_telemetry::trace;
 use quorate_telemetry::trace_span;
 use tracing::Instrument as _;

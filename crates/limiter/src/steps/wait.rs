@@ -191,7 +191,8 @@ impl<'c> Wait<'c> {
     /// So such a line is returned only if no queued line denies.
     fn lacking(&self, order: &Order<'_>) -> Vec<usize> {
         let denying = (0..order.lines.len()).filter(|&at| order.lines[at].denies());
-        let (queued, others): (Vec<_>, _) = denying.partition(|&at| self.is_queued_on_all_buckets || self.awaited[at]);
+        let (queued, others): (Vec<_>, _) =
+            denying.partition(|&at| self.is_queued_on_all_buckets || self.awaited[at]);
         if queued.is_empty() { others } else { queued }
     }
 
@@ -241,7 +242,8 @@ impl<'c> Wait<'c> {
         if has_lasted && order.denying().any(|line| is_member_silent(core, line)) {
             core.faults().note_slowness();
         }
-        let is_cut_short = outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedWithoutRetry;
+        let is_cut_short =
+            outcome == WaitOutcome::TimedOut || order.outcome == OrderOutcome::DeniedWithoutRetry;
         let is_stopped = order.denying().any(|line| !line.may_wait());
         let was_contended = decided_cost(order) != self.decided_before;
         for line in order.lines.iter_mut().filter(|line| line.denies()) {
@@ -286,7 +288,10 @@ fn max_wait(core: &Core, order: &Order<'_>, views: &[View]) -> Option<Micros> {
         return None;
     }
     if core.pool().outage_outlasts(wait) {
-        return order.denying().all(|line| lacks_lease_kept_in_partition(core, line)).then(|| wait.min(PARTITION_WAIT_MAX));
+        return order
+            .denying()
+            .all(|line| lacks_lease_kept_in_partition(core, line))
+            .then(|| wait.min(PARTITION_WAIT_MAX));
     }
     Some(wait)
 }

@@ -20,7 +20,7 @@
 
 use super::offer::{LeaseEffect, max_min, note_demand};
 use crate::capacity::PoolCapacity;
-use crate::entry::{LEVEL_REGION_BALANCES, LEVEL_LIVENESS_LEASES, LeaseRequest, RegionId};
+use crate::entry::{LEVEL_LIVENESS_LEASES, LEVEL_REGION_BALANCES, LeaseRequest, RegionId};
 use crate::ledger::{Ledger, RequestingRegion};
 use crate::record::{CountedReserve, LeaseFlags, LeaseRecord, LeaseTenure, RecordExtension, RegionNeed};
 use quorate_bugs::{Bug, planted};
@@ -178,7 +178,8 @@ fn share(
         return Tokens::ZERO;
     }
     let largest_cost = record.largest_cost;
-    let is_active = |r: &&LeaseRecord| r.demand.is_positive() && ledger.at - r.requested_at < ACTIVE_REQUESTER_TTL;
+    let is_active =
+        |r: &&LeaseRecord| r.demand.is_positive() && ledger.at - r.requested_at < ACTIVE_REQUESTER_TTL;
     let others = ledger.records.iter().filter(|r| r.region != region).filter(is_active).count();
     let amount = if others == 0 {
         let spike = spike_allotment(left, largest_cost);

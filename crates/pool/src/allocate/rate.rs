@@ -14,7 +14,8 @@ use super::{refunds, turns};
 use crate::capacity::PoolCapacity;
 use crate::demand_mix::{self, DemandMix, RegionDemand};
 use crate::entry::{
-    LEVEL_EXPLAINS_SHORTAGES, LEVEL_REGION_BALANCES, LeaseRequest, LEVEL_PARTIAL_DEBT_GRANTS, RateRequest, TokenLeaseOptions, RegionId,
+    LEVEL_EXPLAINS_SHORTAGES, LEVEL_PARTIAL_DEBT_GRANTS, LEVEL_REGION_BALANCES, LeaseRequest, RateRequest,
+    RegionId, TokenLeaseOptions,
 };
 use crate::ledger::{Breach, Ledger, RequestingRegion};
 use crate::record::{LeaseFlags, LeaseRecord, LeaseTenure, RegionNeed, Shortage};
@@ -34,7 +35,11 @@ const HEADROOM_PERCENT: i64 = 125;
 pub(crate) fn answer(
     capacity: &PoolCapacity<'_>,
     ledger: &mut Ledger,
-    (RateRequest { request, debt, refund }, terms, mix): (&RateRequest, TokenLeaseOptions, Option<&DemandMix>),
+    (RateRequest { request, debt, refund }, terms, mix): (
+        &RateRequest,
+        TokenLeaseOptions,
+        Option<&DemandMix>,
+    ),
     (sender, incarnation): (RequestingRegion, Incarnation),
 ) -> Option<LeaseEffect> {
     let TokenLeaseOptions { keeping, booking, .. } = terms;
@@ -220,7 +225,10 @@ pub(super) fn lease(
     let (record, is_push) = (ledger.record_mut(region)?, region != requester);
     let rate = (rate_for(capacity, record.burst + burst) - record.rate).or_zero().min(free_rate);
     let is_awaited = is_push && record.need.wanted().min(tokens) > record.debt();
-    if is_awaited && record.state.shortage == Shortage::None && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES {
+    if is_awaited
+        && record.state.shortage == Shortage::None
+        && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES
+    {
         record.state.shortage = Shortage::Waits;
     }
     let fills_reserve = is_awaited && capacity.feature_level >= LEVEL_EXPLAINS_SHORTAGES;

@@ -6,7 +6,9 @@
 //! room cannot exceed the limit.
 
 use crate::capacity::PoolCapacity;
-use crate::entry::{LeaseRequest, LEVEL_ORDERED_CORRECTIONS, LEVEL_REFUNDS_PAY_DEBTS, RegionId, LEVEL_ON_PARTITION};
+use crate::entry::{
+    LEVEL_ON_PARTITION, LEVEL_ORDERED_CORRECTIONS, LEVEL_REFUNDS_PAY_DEBTS, LeaseRequest, RegionId,
+};
 use crate::ledger::{Ledger, PendingCorrection, Released, RequestingRegion};
 use crate::query::views;
 use crate::record::LeaseRecord;

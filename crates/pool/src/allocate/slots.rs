@@ -142,7 +142,11 @@ fn stock_up(capacity: &PoolCapacity<'_>, ledger: &mut Ledger, region: RegionId, 
 pub(crate) fn room(capacity: &PoolCapacity<'_>, ledger: &Ledger, region: RegionId) -> Tokens {
     let (_, free) = ledger.free(capacity);
     let own = ledger.record(region).map_or(Tokens::ZERO, |record| record.counted_slots() - record.burst);
-    if ledger.frozen { Tokens::ZERO } else { free + own - slots_saved_for_starved(capacity, ledger, region).0 }
+    if ledger.frozen {
+        Tokens::ZERO
+    } else {
+        free + own - slots_saved_for_starved(capacity, ledger, region).0
+    }
 }
 
 /// The free slots that this region must leave to starved regions, and until when.

@@ -97,7 +97,7 @@ pub(super) fn serve(
 }
 
 fn is_live(capacity: &PoolCapacity<'_>, record: &LeaseRecord) -> bool {
-    record.tied_incarnation().is_some_and(|incarnation| {
-        capacity.liveness.fate(record.region, incarnation) == LeaseValidity::Live
-    })
+    record
+        .tied_incarnation()
+        .is_some_and(|incarnation| capacity.liveness.fate(record.region, incarnation) == LeaseValidity::Live)
 }

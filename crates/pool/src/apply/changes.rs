@@ -7,8 +7,8 @@
 use crate::Pool;
 use crate::cluster::Cluster;
 use crate::entry::{
-    Ack, AddRegion, Applied, LEVEL_EXACT_SINGLE_REGION, ChangeNote, LEVEL_LIVENESS_LEASES, PolicyOutcome, RegionId,
-    RemoveRegion, LEVEL_SAFE_DEFAULTS, LEVEL_PER_POLICY_SETTLING, SetPolicies,
+    Ack, AddRegion, Applied, ChangeNote, LEVEL_EXACT_SINGLE_REGION, LEVEL_LIVENESS_LEASES,
+    LEVEL_PER_POLICY_SETTLING, LEVEL_SAFE_DEFAULTS, PolicyOutcome, RegionId, RemoveRegion, SetPolicies,
 };
 use crate::limits::Limits;
 use crate::members::{MemberPhase, Members, REGIONS_MAX};
@@ -123,7 +123,9 @@ impl Pool {
             }
         }
         let successor_policy_ids = self.limits.policies.successor_policy_ids();
-        for (_, ledger) in self.ledgers.buckets.of_policies_mut(&|policy| successor_policy_ids.contains_key(&policy)) {
+        for (_, ledger) in
+            self.ledgers.buckets.of_policies_mut(&|policy| successor_policy_ids.contains_key(&policy))
+        {
             ledger.policy = successor_policy_ids.get(&ledger.policy).copied().unwrap_or(ledger.policy);
         }
         self.advance(|_| true); // Clips the levels to the new capacities.

@@ -23,8 +23,8 @@ use crate::allocate::allotments;
 use crate::capacity::{DivisionRule, PoolCapacity};
 use crate::corrections::Correction;
 use crate::entry::{
-    Applied, LEVEL_EXACT_SINGLE_REGION, LEVEL_USAGE_RECONCILIATION, LEVEL_ORDERED_CORRECTIONS, LEVEL_RECOVERS_LOST_TOKENS, RegionId, ResetBucket,
-    ResetRefusal, SetBucket, TakeReset,
+    Applied, LEVEL_EXACT_SINGLE_REGION, LEVEL_ORDERED_CORRECTIONS, LEVEL_RECOVERS_LOST_TOKENS,
+    LEVEL_USAGE_RECONCILIATION, RegionId, ResetBucket, ResetRefusal, SetBucket, TakeReset,
 };
 use crate::ledger::Ledger;
 use crate::members::MemberPhase;

@@ -8,8 +8,8 @@ use crate::Pool;
 use crate::credit_statements::TopUpAmount;
 use crate::customers::{CUSTOMERS_MAX, CustomerEventKind, OVERRIDES_MAX};
 use crate::entry::{
-    Applied, ChangeNote, CustomerChange, CustomerRefusal, LEVEL_ROOM_FOR_CUSTOMERS, PolicyOutcome, Resize, LEVEL_SAFE_DEFAULTS,
-    SetCustomers, TopUp, TopUpKind, UsageReport,
+    Applied, ChangeNote, CustomerChange, CustomerRefusal, LEVEL_ROOM_FOR_CUSTOMERS, LEVEL_SAFE_DEFAULTS,
+    PolicyOutcome, Resize, SetCustomers, TopUp, TopUpKind, UsageReport,
 };
 use crate::gaps::{GapCause, GapEnd};
 use crate::histories::CustomerHistoryEvent;
@@ -54,7 +54,12 @@ impl Pool {
             let given = scheduled.get(&CustomerId::of(&change.name));
             let events = self.reschedule(change, given, &note);
             let rescheduled = (given.is_some() || !events.is_empty()).then_some(events);
-            ValidatedCustomerChange { change: change.clone(), note: Arc::clone(&note), due: None, rescheduled }
+            ValidatedCustomerChange {
+                change: change.clone(),
+                note: Arc::clone(&note),
+                due: None,
+                rescheduled,
+            }
         };
         let edits = Vec::from_iter(set.changes.iter().map(edit));
         self.apply_customer_edits(&edits, now.unwrap_or_default(), applied);
@@ -62,7 +67,12 @@ impl Pool {
     }
 
     /// Applies and records the `edits` at cluster time `now`. No two may concern the same customer.
-    pub(super) fn apply_customer_edits(&mut self, edits: &[ValidatedCustomerChange], now: Micros, applied: &mut Applied) {
+    pub(super) fn apply_customer_edits(
+        &mut self,
+        edits: &[ValidatedCustomerChange],
+        now: Micros,
+        applied: &mut Applied,
+    ) {
         let (policies, reductions) = (self.customer_policies(), self.customer_reductions());
         for together in edits.chunk_by(|a, b| a.note == b.note) {
             let made = together.iter().map(|edit| (edit, self.apply_customer_edit(edit, &policies, now)));
@@ -209,7 +219,9 @@ impl Pool {
     /// Forgets when a removed customer was registered, unless it still has usage rows. Those need the time,
     /// to tell whether a period of lost usage can affect them.
     fn forget_registration_time(&mut self, id: CustomerId) {
-        if self.cluster.feature_level() < LEVEL_SAFE_DEFAULTS || self.usage.rows(Some(id), None).next().is_none() {
+        if self.cluster.feature_level() < LEVEL_SAFE_DEFAULTS
+            || self.usage.rows(Some(id), None).next().is_none()
+        {
             self.gaps.forget_customer(id);
         }
     }

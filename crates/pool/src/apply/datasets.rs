@@ -5,7 +5,10 @@
 //! *epoch* rises whenever its daemon or store has lost its state.
 
 use crate::Pool;
-use crate::entry::{DescribeDataset, LEVEL_EXPLAINS_SHORTAGES, LEVEL_REGION_BALANCES, LEVEL_USAGE_RECONCILIATION, NameDataset, RegionId};
+use crate::entry::{
+    DescribeDataset, LEVEL_EXPLAINS_SHORTAGES, LEVEL_REGION_BALANCES, LEVEL_USAGE_RECONCILIATION,
+    NameDataset, RegionId,
+};
 use crate::gaps::{GapCause, GapEnd};
 use quorate_quota::amount::Micros;
 use quorate_quota::lease_times::stored_ttl;
@@ -43,7 +46,8 @@ impl Pool {
             self.end_lost_permits(op.region, since, last);
             // Only in the dataset's first epoch: after that, the former leases may include some on the
             // present data.
-            if self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION && self.epoch(op.region).0 == since {
+            if self.cluster.feature_level() >= LEVEL_USAGE_RECONCILIATION && self.epoch(op.region).0 == since
+            {
                 self.cluster.liveness.end_former_leases(op.region, last);
             }
             self.end_former_runs(op.region, last);

@@ -32,7 +32,8 @@ impl Pool {
         let others = op.other_rows.iter().take(ERASED_BUCKETS_MAX).copied();
         let rows = Vec::from_iter(BTreeSet::from_iter(self.usage.buckets_of(op.customer).chain(others)));
 
-        let with_books = BTreeSet::from_iter(rows.iter().filter(|row| self.refund_erased_usage(**row, applied)));
+        let with_books =
+            BTreeSet::from_iter(rows.iter().filter(|row| self.refund_erased_usage(**row, applied)));
         self.erase_customer(op.customer, &names, &rows);
         self.open_overdrawn_windows(|name| CustomerId::in_bucket(name) == op.customer);
         let lacks_books = |set: &&SetBucket| !with_books.contains(&set.reset.bucket);
@@ -122,7 +123,9 @@ impl Pool {
             Op::ReportAdvances(report) => {
                 let (names, mut report) =
                     (self.erasures.due_in(report.region)?, AdvanceReport::clone(report));
-                report.counts.retain(|(label, _)| !names.matches_bucket_values(label.credit.bucket, &label.values));
+                report
+                    .counts
+                    .retain(|(label, _)| !names.matches_bucket_values(label.credit.bucket, &label.values));
                 Op::ReportAdvances(Box::new(report))
             }
             Op::ReportEstimates(report) => {

@@ -239,7 +239,8 @@ impl Pool {
     /// estimated. `parts` and `is_lapsed` each hold the value before and after the estimate was charged anew.
     fn note_abandoned(&mut self, cost: &EstimatedCost, parts: [[i64; 2]; 2], is_lapsed: [bool; 2]) {
         let ([before, after], [was, is]) = (parts, is_lapsed);
-        for (payer, (before, after)) in cost.payers().zip(tokens_per_payer(cost, before).zip(tokens_per_payer(cost, after)))
+        for (payer, (before, after)) in
+            cost.payers().zip(tokens_per_payer(cost, before).zip(tokens_per_payer(cost, after)))
         {
             let lacks = |tokens: i64, is_lapsed| {
                 if is_lapsed { payer.tokens.saturating_sub(tokens).max(0) } else { 0 }
@@ -262,7 +263,10 @@ impl Pool {
             let window = super::subscriptions::cut_short(customer_map, policy, payer.bucket, *window)
                 .unwrap_or(*window);
             if !self.usage.is_final(payer.bucket, window) {
-                return Some(Charged { to: PaidQuotaWindow { window, ..charged.to.clone() }, ..charged.clone() });
+                return Some(Charged {
+                    to: PaidQuotaWindow { window, ..charged.to.clone() },
+                    ..charged.clone()
+                });
             }
             let window = customer_map.window_at(policy, charged.name, self.cluster.now()?)?;
             let bucket = policy.window_bucket(charged.name, window.start)?;
@@ -320,7 +324,8 @@ impl Pool {
         for (charged, (before, after)) in
             cost.payers().zip(tokens_per_payer(cost, before).zip(tokens_per_payer(cost, after)))
         {
-            let (PaidQuotaWindow { payer, window, size }, mut tokens) = (&charged.to, after.saturating_sub(before));
+            let (PaidQuotaWindow { payer, window, size }, mut tokens) =
+                (&charged.to, after.saturating_sub(before));
             let Some((id, policy)) = self.policy_named(&payer.policy) else { continue };
             if charged.tokens == 0 && policy.keeps_usage.is_some() {
                 // This running window may replace a final one. Never refund more than it has used.
@@ -392,6 +397,9 @@ impl Pool {
 }
 
 /// The tokens that each of a `cost`'s payers is charged: `in_plan` for each limit, then `in_credit`.
-fn tokens_per_payer(cost: &EstimatedCost, [in_plan, in_credit]: [i64; 2]) -> impl Iterator<Item = i64> + use<> {
+fn tokens_per_payer(
+    cost: &EstimatedCost,
+    [in_plan, in_credit]: [i64; 2],
+) -> impl Iterator<Item = i64> + use<> {
     std::iter::repeat_n(in_plan, cost.limits.len()).chain([in_credit])
 }

@@ -38,7 +38,8 @@ impl Pool {
             used: self.used_in_anchored_windows(id, customer_policies, until),
         };
         for row in self.usage.rows(Some(id), None) {
-            if (row.is_final || row.period.window.end <= until) && self.former_terms.shows_current_plan(&row) {
+            if (row.is_final || row.period.window.end <= until) && self.former_terms.shows_current_plan(&row)
+            {
                 self.former_terms.keep_plan(row.bucket, former.plan());
             }
         }
@@ -67,8 +68,10 @@ impl Pool {
     /// from the present ones if the row was first reported after a change, or if a restart has just ended the
     /// window.
     pub(super) fn apply_former_terms(&mut self, bucket: BucketId) -> Option<()> {
-        let row =
-            self.usage.row(bucket).filter(|row| !row.is_final && self.former_terms.shows_current_plan(row))?;
+        let row = self
+            .usage
+            .row(bucket)
+            .filter(|row| !row.is_final && self.former_terms.shows_current_plan(row))?;
         let former = self.former_terms.at(CustomerId::in_bucket(bucket), row.period.window.end)?;
         let mut policies = self.limits.policies.iter().map(|(_, policy, _)| policy);
         let policy = policies.find(|policy| policy.name == row.period.policy);

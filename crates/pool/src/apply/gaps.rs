@@ -2,7 +2,9 @@
 //! learn more. A gap *marks* the usage rows that it may affect as possibly too low.
 
 use crate::Pool;
-use crate::entry::{LEVEL_EXACT_SINGLE_REGION, GapReport, RegionId, ReplicaUsageOutcome, LEVEL_SAFE_DEFAULTS, UsageReport};
+use crate::entry::{
+    GapReport, LEVEL_EXACT_SINGLE_REGION, LEVEL_SAFE_DEFAULTS, RegionId, ReplicaUsageOutcome, UsageReport,
+};
 use crate::gaps::{GAP_BUCKETS_MAX, Gap, GapCause, GapEnd, GapPolicies, UsageLocation};
 use quorate_quota::amount::Micros;
 use quorate_quota::calendar::WALL_MAX;
@@ -38,8 +40,11 @@ impl Pool {
             if is_backlog { UsageLocation::Backlog } else { UsageLocation::Store },
             self.usage.complete_until(region),
         );
-        let named: BTreeSet<Arc<str>> =
-            self.policies_with_usage_in(place).chain(self.gaps.policies_formerly_counted_in(place, start)).cloned().collect();
+        let named: BTreeSet<Arc<str>> = self
+            .policies_with_usage_in(place)
+            .chain(self.gaps.policies_formerly_counted_in(place, start))
+            .cloned()
+            .collect();
         if named.is_empty() {
             return;
         }
@@ -47,7 +52,8 @@ impl Pool {
         let policies = match knows_customers {
             true => GapPolicies::Only(named),
             false => {
-                let spared = self.policies_with_usage_in(UsageLocation::Store).filter(|name| !named.contains(*name));
+                let spared =
+                    self.policies_with_usage_in(UsageLocation::Store).filter(|name| !named.contains(*name));
                 GapPolicies::AllBut(spared.cloned().collect())
             }
         };
@@ -148,7 +154,8 @@ impl Pool {
     /// Adds gaps for the report's counts that come too late: their windows are final, so the usage table is
     /// about to refuse them.
     pub(super) fn note_late_counts(&mut self, report: &UsageReport, dataset_id: u64) {
-        let is_noted = self.cluster.feature_level() >= LEVEL_EXACT_SINGLE_REGION && self.usage.is_newer(report);
+        let is_noted =
+            self.cluster.feature_level() >= LEVEL_EXACT_SINGLE_REGION && self.usage.is_newer(report);
         let Some(member) = self.cluster.members.get(report.region).filter(|_| is_noted) else { return };
         let final_until = self.usage.final_until();
         for (period, counts) in report.periods.iter().filter(|(period, _)| period.window.end <= final_until) {

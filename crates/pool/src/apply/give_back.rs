@@ -19,8 +19,8 @@
 use crate::Pool;
 use crate::capacity::PoolCapacity;
 use crate::entry::{
-    Applied, GiveBack, GiveBackScope, PolicyOutcome, LEVEL_RECOVERS_LOST_TOKENS, RegionId, ResetNote,
-    LEVEL_ON_PARTITION,
+    Applied, GiveBack, GiveBackScope, LEVEL_ON_PARTITION, LEVEL_RECOVERS_LOST_TOKENS, PolicyOutcome,
+    RegionId, ResetNote,
 };
 use crate::given_back::GiveBackAmount;
 use crate::ledger::Ledger;
@@ -114,8 +114,8 @@ impl Pool {
     /// spent.
     fn tokens_not_to_give_back(&self, id: u32, bucket: BucketId) -> Option<Tokens> {
         let tokens = Some(self.ledgers.lost.accounted_for(bucket)).filter(|tokens| tokens.is_positive())?;
-        let is_known =
-            self.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS && self.ledgers.policy_of(bucket) == Some(id);
+        let is_known = self.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS
+            && self.ledgers.policy_of(bucket) == Some(id);
         let goes_by_usage =
             self.limits.policies.policy(id)?.keeps_usage.is_some() && self.usage.row(bucket).is_some();
         (is_known && (!goes_by_usage || self.limits.corrections.has_adjusted(&bucket))).then_some(tokens)
@@ -137,8 +137,7 @@ impl Pool {
     /// Whether the policy is prepaid credit whose lost tokens the pool remembers for a give-back.
     pub(crate) fn tracks_lost_credit(&self, policy: u32) -> bool {
         let policy = self.limits.policies.policy(policy);
-        self.cluster.feature_level() >= LEVEL_ON_PARTITION
-            && policy.is_some_and(|policy| policy.is_prepaid())
+        self.cluster.feature_level() >= LEVEL_ON_PARTITION && policy.is_some_and(|policy| policy.is_prepaid())
     }
 
     /// The removed regions that may still have held prepaid credit of this policy when they left.

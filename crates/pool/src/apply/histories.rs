@@ -4,7 +4,7 @@
 use super::customers::quota_of;
 use crate::Pool;
 use crate::customers::CustomerEventKind;
-use crate::entry::{Applied, ChangeNote, PolicyOutcome, ResetNote, LEVEL_SAFE_DEFAULTS, SetBucket};
+use crate::entry::{Applied, ChangeNote, LEVEL_SAFE_DEFAULTS, PolicyOutcome, ResetNote, SetBucket};
 use crate::histories::{Corrected, CustomerHistoryEvent};
 use crate::usage::{REPAID, RowOwner};
 use quorate_quota::amount::{Micros, Tokens};
@@ -26,7 +26,8 @@ impl Pool {
         }
         if !self.histories.has_begun() {
             for event in Vec::from_iter(self.limits.customers.events()).into_iter().rev() {
-                let made = (CustomerId::of(&event.customer), CustomerHistoryEvent::Made(event.change.clone()));
+                let made =
+                    (CustomerId::of(&event.customer), CustomerHistoryEvent::Made(event.change.clone()));
                 self.histories.add([made], &event.note);
             }
         }
@@ -74,7 +75,8 @@ impl Pool {
         if has_customers && reset.bucket != BucketId::default() {
             let (policy, values) =
                 (crate::audit_trail::cut(&reset.policy), crate::audit_trail::cut(&reset.values));
-            let change = CustomerHistoryEvent::Corrected(Box::new(Corrected { policy, values, left: reset.left }));
+            let change =
+                CustomerHistoryEvent::Corrected(Box::new(Corrected { policy, values, left: reset.left }));
             self.add_to_histories([(CustomerId::in_bucket(reset.bucket), change)], &reset.note);
         }
     }

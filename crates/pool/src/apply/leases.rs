@@ -8,8 +8,8 @@ use crate::allocate::{allotments, permits, rate, slots};
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::demand_mix::DemandMix;
 use crate::entry::{
-    Applied, LEVEL_USAGE_RECONCILIATION, LeaseRequest, LEVEL_ORDERED_CORRECTIONS, RateRequest, TokenLeaseOptions, RenewLiveness,
-    LEVEL_ON_PARTITION, SlotRequest, WindowLeaseRequest,
+    Applied, LEVEL_ON_PARTITION, LEVEL_ORDERED_CORRECTIONS, LEVEL_USAGE_RECONCILIATION, LeaseRequest,
+    RateRequest, RenewLiveness, SlotRequest, TokenLeaseOptions, WindowLeaseRequest,
 };
 use crate::ledger::{Ledger, PendingCorrection, RequestingRegion};
 use crate::legacy::timed;

@@ -60,7 +60,8 @@ impl Pool {
     }
 
     pub(super) fn erase_pauses(&mut self, names: &ErasedNames) {
-        self.pauses.change(|name, pause| (!names.matches_values_text(name, &pause.values)).then_some(pause.until));
+        self.pauses
+            .change(|name, pause| (!names.matches_values_text(name, &pause.values)).then_some(pause.until));
     }
 
     /// Moves each pause's end back `by` as much as cluster time, so that its remaining length stays the same.

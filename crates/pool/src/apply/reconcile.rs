@@ -8,7 +8,7 @@
 use crate::Pool;
 use crate::allocate::allotments;
 use crate::books::WindowAccount;
-use crate::entry::{Applied, Reconcile, BucketToReconcile};
+use crate::entry::{Applied, BucketToReconcile, Reconcile};
 use crate::gaps::GapCause;
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::Tokens;

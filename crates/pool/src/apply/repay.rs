@@ -13,7 +13,7 @@
 use super::customers::quota_of;
 use super::subscriptions::cut_short;
 use crate::Pool;
-use crate::advances::{Repayment, QuotaWindowSpending};
+use crate::advances::{QuotaWindowSpending, Repayment};
 use crate::books::WindowAccount;
 use crate::entry::{AdvanceReport, Applied, Op, RegionId};
 use crate::usage::{REPAID, RowOwner, UsageSource};
@@ -63,7 +63,8 @@ impl Pool {
     /// Shortens the quota windows recorded in the customer's advances. Call this after a restart has ended
     /// the customer's windows early.
     pub(super) fn cut_advances_short(&mut self, customer: CustomerId) {
-        let all = self.advances.of_customer(customer).map(|(id, of)| (id, self.quotas_after_restart(&of.label)));
+        let all =
+            self.advances.of_customer(customer).map(|(id, of)| (id, self.quotas_after_restart(&of.label)));
         for (id, quotas) in Vec::from_iter(all) {
             self.advances.cut_short(id, quotas);
         }
@@ -126,7 +127,9 @@ impl Pool {
     pub(super) fn close_advances(&mut self, complete: Micros, applied: &mut Applied) -> Micros {
         let ended = |pool: &Self| {
             let all = pool.advances.ending_after(Micros::ZERO).take_while(|(end, _)| *end <= complete);
-            all.filter(|(_, id)| !pool.awaits_estimates(*id, complete)).take(ADVANCES_CLOSED_MAX).collect::<Vec<_>>()
+            all.filter(|(_, id)| !pool.awaits_estimates(*id, complete))
+                .take(ADVANCES_CLOSED_MAX)
+                .collect::<Vec<_>>()
         };
         for (_, id) in ended(self) {
             if self.close_advance(id, complete, applied).is_none() {
@@ -153,7 +156,10 @@ impl Pool {
             let (fill, others) = (self.window_fill(quota), self.advances.concerning(quota.payer.bucket));
             let carried = others.filter(|(other, of)| of.is_carried && *other != id).map(|(_, of)| of.owed());
             let is_open = quota.window.end > complete;
-            QuotaWindowSpending { spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add), ..fill }
+            QuotaWindowSpending {
+                spent: carried.filter(|_| is_open).fold(fill.spent, i64::saturating_add),
+                ..fill
+            }
         };
         let due = advance.due(&Vec::from_iter(label.quotas.iter().map(fill)), i64::MAX);
         let open = Vec::from_iter(label.quotas.iter().map(|quota| quota.window.end > complete));
@@ -185,7 +191,13 @@ impl Pool {
         Some(())
     }
 
-    fn charge_quota(&mut self, label: &AdvanceLabel, quota: &PaidQuotaWindow, tokens: i64, applied: &mut Applied) {
+    fn charge_quota(
+        &mut self,
+        label: &AdvanceLabel,
+        quota: &PaidQuotaWindow,
+        tokens: i64,
+        applied: &mut Applied,
+    ) {
         self.charge((label, &quota.payer), (quota.window, quota.size.try_into().ok()), tokens, applied);
     }
 

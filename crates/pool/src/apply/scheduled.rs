@@ -113,7 +113,12 @@ impl Pool {
     }
 
     /// Removes the customer's next scheduled change, which is `due` at this time, and returns it as an edit.
-    fn take_due(&mut self, id: CustomerId, due: Micros, is_in_doubt: bool) -> Option<ValidatedCustomerChange> {
+    fn take_due(
+        &mut self,
+        id: CustomerId,
+        due: Micros,
+        is_in_doubt: bool,
+    ) -> Option<ValidatedCustomerChange> {
         let known = Arc::clone(self.scheduled.of(id)?);
         let customer = self.customers().get(id)?;
         let (name, mut terms) = (customer.name.to_string(), customer.terms.clone()?);
@@ -136,7 +141,12 @@ impl Pool {
             CustomerChange { name, expected: None, terms: Some(terms) },
             ChangeNote { at: due, reason, ..note },
         );
-        Some(ValidatedCustomerChange { change, note: Arc::new(note), due: Some(due), rescheduled: Some(Vec::new()) })
+        Some(ValidatedCustomerChange {
+            change,
+            note: Arc::new(note),
+            due: Some(due),
+            rescheduled: Some(Vec::new()),
+        })
     }
 
     /// Undoes the changes that a wrong clock made due, and schedules them again, when cluster time is set

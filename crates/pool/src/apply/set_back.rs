@@ -10,8 +10,8 @@
 
 use crate::Pool;
 use crate::entry::{
-    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, UsageReportOrigin, ResetNote,
-    SetBack, UsageReport,
+    AckKept, Applied, ClockReport, DescribeDataset, Gaps, Op, PolicyOutcome, ResetNote, SetBack, UsageReport,
+    UsageReportOrigin,
 };
 use crate::members::MemberPhase;
 use crate::set_backs::{SetBacks, WrongClockPeriod};
@@ -114,11 +114,10 @@ impl Pool {
                 let gaps = Gaps { store: gaps.store.map(present), accounts: present(gaps.accounts), ..*gaps };
                 Op::DescribeDataset(DescribeDataset { gaps, ..*describe })
             }
-            Op::ReportUsage(report, source @ (UsageReportOrigin::Store | UsageReportOrigin::StoreWithGap))
-                if is_unaware(report.region) =>
-            {
-                Op::ReportUsage(incomplete(report), *source)
-            }
+            Op::ReportUsage(
+                report,
+                source @ (UsageReportOrigin::Store | UsageReportOrigin::StoreWithGap),
+            ) if is_unaware(report.region) => Op::ReportUsage(incomplete(report), *source),
             _ => return None,
         })
     }

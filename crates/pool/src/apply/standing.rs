@@ -5,7 +5,8 @@
 use crate::Pool;
 use crate::allocate::allotments;
 use crate::entry::{
-    AckKept, OpenWindow, LEVEL_RECOVERS_LOST_TOKENS, RegionId, LEVEL_ON_PARTITION, LEVEL_SHARED_KEPT_PARTS, StandingAllotmentRequest,
+    AckKept, LEVEL_ON_PARTITION, LEVEL_RECOVERS_LOST_TOKENS, LEVEL_SHARED_KEPT_PARTS, OpenWindow, RegionId,
+    StandingAllotmentRequest,
 };
 use crate::ledgers::BUCKETS_MAX;
 use crate::members::MemberPhase;
@@ -41,7 +42,8 @@ impl Pool {
         let (capacity, ledger) =
             self.ledgers.open((&self.limits, &self.cluster), (policy, bucket), Some(window))?;
         let is_lost = |region| {
-            self.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS && self.cluster.has_lost_window(region, start)
+            self.cluster.feature_level() >= LEVEL_RECOVERS_LOST_TOKENS
+                && self.cluster.has_lost_window(region, start)
         };
         for (region, epoch, tokens) in standing {
             allotments::allot_standing(&capacity, ledger, (region, epoch), tokens);

@@ -4,7 +4,7 @@
 
 use crate::Pool;
 use crate::customers::CustomerEventKind;
-use crate::entry::{CustomerRefusal, PolicyOutcome, Restart, LEVEL_SUBSCRIPTIONS, UsageCount, UsageReport};
+use crate::entry::{CustomerRefusal, LEVEL_SUBSCRIPTIONS, PolicyOutcome, Restart, UsageCount, UsageReport};
 use crate::resets::RESET_TEXT_MAX;
 use quorate_quota::amount::{MICROS_PER_SECOND, Micros};
 use quorate_quota::bucket::BucketId;

@@ -258,8 +258,9 @@ impl Pool {
                 .flatten();
             let kept = found.filter(|found| !found.is_proven).map_or(Tokens::ZERO, |of| of.difference);
             let (size, is_prepaid) = (self.pool_size(policy, bucket), self.tracks_lost_credit(policy));
-            let freed =
-                self.ledgers.return_lost_allotments((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));
+            let freed = self
+                .ledgers
+                .return_lost_allotments((policy, bucket), |of| is_prepaid && !self.cluster.can_spend(of));
             match self.tokens_to_give_back(policy, bucket, now) {
                 Tokens::ZERO => unused.remove(&bucket),
                 tokens => unused.insert(bucket, tokens),

@@ -119,7 +119,10 @@ pub enum CustomerRefusal {
     NoUsage,
     #[error("that time has passed; give a later one")]
     DatePassed,
-    #[error("the balance has {} dates already; give one of those, or wait for the first", crate::EXPIRY_DATES_MAX)]
+    #[error(
+        "the balance has {} dates already; give one of those, or wait for the first",
+        crate::EXPIRY_DATES_MAX
+    )]
     TooManyDates,
     #[error(
         "the top-ups with this date are {0}; take back at most that, and give the date as the balance shows it"

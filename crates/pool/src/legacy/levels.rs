@@ -3,7 +3,9 @@
 
 use crate::Pool;
 use crate::cluster::Cluster;
-use crate::entry::{Applied, LEVEL_USAGE_RECONCILIATION, LEVEL_FORMER_PLANS, LEVEL_LIVENESS_LEASES, NameDataset};
+use crate::entry::{
+    Applied, LEVEL_FORMER_PLANS, LEVEL_LIVENESS_LEASES, LEVEL_USAGE_RECONCILIATION, NameDataset,
+};
 use crate::legacy::peaks::RECORDS_PEAKS;
 use crate::policies::Policies;
 use crate::policies::revision::PolicyRevision;
@@ -42,7 +44,8 @@ impl Pool {
         if level >= LEVEL_FORMER_PLANS {
             self.former_terms.begin(self.cluster.now().unwrap_or_default());
         }
-        let begins_books = self.cluster.feature_level < LEVEL_USAGE_RECONCILIATION && level >= LEVEL_USAGE_RECONCILIATION;
+        let begins_books =
+            self.cluster.feature_level < LEVEL_USAGE_RECONCILIATION && level >= LEVEL_USAGE_RECONCILIATION;
         self.cluster.feature_level = self.cluster.feature_level.max(level);
         for bucket in Vec::from_iter(self.limits.corrections.adjusted().filter(|_| begins_books)) {
             self.ledgers

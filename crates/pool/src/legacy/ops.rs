@@ -3,8 +3,8 @@
 use crate::Pool;
 use crate::apply::reset_outcome;
 use crate::entry::{
-    Applied, ChangeNote, LeaseRetention, LendReserve, RateRequest, TokenLeaseOptions, ResetBucket, SetPolicies,
-    TurnBooking, WindowLeaseRequest,
+    Applied, ChangeNote, LeaseRetention, LendReserve, RateRequest, ResetBucket, SetPolicies,
+    TokenLeaseOptions, TurnBooking, WindowLeaseRequest,
 };
 
 /// An operation in the log of an earlier release.

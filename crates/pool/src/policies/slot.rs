@@ -317,7 +317,9 @@ impl PolicySlot {
             return;
         };
         let usable = |region| match smallest_reserve(&self.revisions, whole, region) {
-            least if feature_level >= LEVEL_EXACT_SINGLE_REGION => least.while_changing_to(&whole.share(region)),
+            least if feature_level >= LEVEL_EXACT_SINGLE_REGION => {
+                least.while_changing_to(&whole.share(region))
+            }
             least => least,
         };
         self.usable = (0..acked.len()).map(usable).collect();

@@ -97,7 +97,8 @@ impl Pool {
     /// The unspent tokens that other regions are about to return to pay the debts. A region's store gives
     /// them up before its lease record shows that, so the debt must not also count against what it has left.
     fn tokens_returning_for_debts(&self, ledger: &Ledger) -> Tokens {
-        if ledger.records.iter().any(|record| record.has_debt() && !rate::has_recent_request(ledger, record)) {
+        if ledger.records.iter().any(|record| record.has_debt() && !rate::has_recent_request(ledger, record))
+        {
             return Tokens::ZERO;
         }
         let holders = ledger.records.iter().filter(|r| !r.has_debt() && !self.cluster.is_silent(r));

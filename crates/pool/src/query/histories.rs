@@ -18,7 +18,9 @@ impl Pool {
     pub fn customer_history(&self, customer: CustomerId) -> Vec<(CustomerHistoryEvent, &ChangeNote)> {
         if !self.histories.has_begun() {
             let own = self.customer_events().filter(|event| CustomerId::of(&event.customer) == customer);
-            return own.map(|event| (CustomerHistoryEvent::Made(event.change.clone()), &event.note)).collect();
+            return own
+                .map(|event| (CustomerHistoryEvent::Made(event.change.clone()), &event.note))
+                .collect();
         }
         let mut all = Vec::from_iter(self.histories.of(customer).map(|(of, note)| (of.clone(), note)));
         all.reverse();

@@ -6,7 +6,7 @@
 mod shares;
 
 use crate::Pool;
-use crate::entry::{LeaseRetention, RegionId, LEVEL_SAFE_DEFAULTS};
+use crate::entry::{LEVEL_SAFE_DEFAULTS, LeaseRetention, RegionId};
 use crate::members::MemberPhase;
 use quorate_quota::amount::Tokens;
 use quorate_quota::bucket::{BucketId, RateAndBurst};
@@ -104,7 +104,8 @@ impl Pool {
     fn keeps_among_regions(&self, policy: &Policy) -> bool {
         let has_default =
             || self.cluster.feature_level() >= LEVEL_SAFE_DEFAULTS && self.cluster.members.serving() > 1;
-        policy.effective_on_partition() == OnPartition::Keep && (policy.on_partition.is_some() || has_default())
+        policy.effective_on_partition() == OnPartition::Keep
+            && (policy.on_partition.is_some() || has_default())
     }
 
     /// The rate and burst of a bucket that all regions together may keep in a partition. `None` if `me` may

@@ -140,7 +140,8 @@ impl Pool {
     /// The tokens that `region` could get at `raft_time`, as far as the pool knows.
     #[must_use]
     pub fn reach(&self, policy: u32, bucket: BucketId, raft_time: Micros, region: RegionId) -> Reach {
-        self.reach_with_known_capacity((policy, bucket, KnownCapacity::default()), raft_time, region).unwrap_or_default()
+        self.reach_with_known_capacity((policy, bucket, KnownCapacity::default()), raft_time, region)
+            .unwrap_or_default()
     }
 
     /// Like `reach`, for a request that already knows how its limit is divided. `None` if the policy has been

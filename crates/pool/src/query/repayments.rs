@@ -2,7 +2,7 @@
 //! at once, which is an *advance*. If the quota proves to have had room, the cost moves back to it.
 
 use crate::Pool;
-use crate::advances::{Advance, Repayment, QuotaWindowSpending};
+use crate::advances::{Advance, QuotaWindowSpending, Repayment};
 use crate::allocate::allotments;
 use crate::capacity::{KnownCapacity, PoolCapacity};
 use crate::entry::RegionId;
@@ -43,7 +43,8 @@ impl Pool {
             return Some(DueRepayments { now: advance.due(&[], i64::MAX), awaits: Vec::new() });
         }
         // Other regions may have yet to report an ended window, so it is not known to have room.
-        let fill = |quota| if has_ended(quota) { QuotaWindowSpending::default() } else { self.window_fill(quota) };
+        let fill =
+            |quota| if has_ended(quota) { QuotaWindowSpending::default() } else { self.window_fill(quota) };
         let fills = Vec::from_iter(quotas.iter().map(fill));
         // Leave with the credit what it has paid for open estimates, so that its usage row still shows them.
         let (owed, held) = (advance.owed(), self.usage.held(credit.bucket));
@@ -79,14 +80,18 @@ impl Pool {
 
     /// The limit and spending of a quota's window, if known. For an ended window that requires counted usage,
     /// since its ledger is gone.
-    pub(crate) fn known_window_fill(&self, PaidQuotaWindow { payer, window, .. }: &PaidQuotaWindow) -> Option<QuotaWindowSpending> {
+    pub(crate) fn known_window_fill(
+        &self,
+        PaidQuotaWindow { payer, window, .. }: &PaidQuotaWindow,
+    ) -> Option<QuotaWindowSpending> {
         let ((id, policy), bucket) = (self.policy_named(&payer.policy)?, payer.bucket);
         let row = self.counts_usage(id, window.start).then(|| self.usage.row(bucket));
         if self.cluster.now() >= Some(window.end) {
             return Some(match row? {
-                Some(row) => {
-                    QuotaWindowSpending { limit: i64::try_from(row.limit).unwrap_or(i64::MAX), spent: row.used }
-                }
+                Some(row) => QuotaWindowSpending {
+                    limit: i64::try_from(row.limit).unwrap_or(i64::MAX),
+                    spent: row.used,
+                },
                 None => QuotaWindowSpending { limit: i64::MAX, spent: 0 },
             });
         }
@@ -100,8 +105,12 @@ impl Pool {
 
     /// Whether the regions share this window through a pool.
     pub(crate) fn has_pool(&self, (policy, bucket, window): BucketInWindow) -> bool {
-        let found =
-            self.ledger_with_known_capacity(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
+        let found = self.ledger_with_known_capacity(
+            policy,
+            bucket,
+            self.cluster.raft_time,
+            KnownCapacity::only(Some(window)),
+        );
         found.is_some_and(|(capacity, _)| capacity.division.pooled)
     }
 
@@ -112,8 +121,12 @@ impl Pool {
     ) -> Option<(PoolCapacity<'_>, Ledger)> {
         // Standing allotments come out of a short window only when its ledger opens.
         let is_open = window.is_budget() || self.ledgers.window(bucket).is_some();
-        let found =
-            self.ledger_with_known_capacity(policy, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)));
+        let found = self.ledger_with_known_capacity(
+            policy,
+            bucket,
+            self.cluster.raft_time,
+            KnownCapacity::only(Some(window)),
+        );
         let is_running = self.cluster.now()? < window.end;
         found.filter(|(capacity, ledger)| is_running && is_open && capacity.division.pooled && !ledger.frozen)
     }

@@ -184,7 +184,9 @@ impl<'a> SlotViewpoint<'a> {
         let spare = (record.free_slots() - record.slots_taken_by_waiters()).min(record.burst).or_zero();
         let next = slots.forecast.steps().enumerate().find(|(_, (at, _))| *at > self.ledger.at);
         let horizon = match next {
-            Some((1.., (at, _))) if slots.forecast.may_have_merged_steps() => at.max(self.ledger.at + FORECAST_STALENESS_MAX),
+            Some((1.., (at, _))) if slots.forecast.may_have_merged_steps() => {
+                at.max(self.ledger.at + FORECAST_STALENESS_MAX)
+            }
             _ => self.ledger.at + FORECAST_STALENESS_MAX,
         };
         let early = slots.forecast.occupied_at(self.ledger.at) - slots.forecast.occupied_at(horizon);
@@ -238,7 +240,8 @@ impl<'a> SlotViewpoint<'a> {
     fn occupied(&self, record: &LeaseRecord) -> Forecast {
         let steps = record.extra.slots().into_iter().flat_map(|slots| slots.forecast.steps());
         let taken_at = self.ledger.at.min(record.requested_at + WAITERS_TAKE_SLOTS_WITHIN);
-        let taken = (record.region != self.me).then(|| (taken_at + self.window, record.slots_taken_by_waiters()));
+        let taken =
+            (record.region != self.me).then(|| (taken_at + self.window, record.slots_taken_by_waiters()));
         self.counted_from_now(steps.chain(taken))
     }
 
@@ -257,7 +260,8 @@ impl<'a> SlotViewpoint<'a> {
         let gain = |(at, tokens): (Micros, Tokens)| {
             let (gain, is_saved) = (tokens.min(left), yields && left + out_of_reach > record.burst);
             left -= gain;
-            gain.is_positive().then(|| (if is_saved { at + true_time(SLOTS_SAVED_FOR_STARVED) } else { at }, gain))
+            gain.is_positive()
+                .then(|| (if is_saved { at + true_time(SLOTS_SAVED_FOR_STARVED) } else { at }, gain))
         };
         self.occupied(record).steps().filter_map(gain).collect::<Vec<_>>().into()
     }

@@ -138,8 +138,12 @@ impl Pool {
     /// Works for a bucket without a usage row too.
     pub(crate) fn difference(&self, id: u32, bucket: BucketId, window: Window) -> Option<(Tokens, bool)> {
         let policy = self.limits.policies.policy(id).filter(|policy| keeps_books(policy))?;
-        let (capacity, ledger) =
-            self.ledger_with_known_capacity(id, bucket, self.cluster.raft_time, KnownCapacity::only(Some(window)))?;
+        let (capacity, ledger) = self.ledger_with_known_capacity(
+            id,
+            bucket,
+            self.cluster.raft_time,
+            KnownCapacity::only(Some(window)),
+        )?;
         (capacity.division.pooled && self.limits.given_back.has_counted(id, window.start)).then_some(())?;
         let is_lost =
             |(region, dataset_id): (RegionId, u64)| self.cluster.live_dataset_id(region) != Some(dataset_id);

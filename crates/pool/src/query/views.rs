@@ -50,8 +50,8 @@ pub struct RateView {
     pub room_lacked_elsewhere: Tokens,
     /// The burst that other regions lack of their fair shares, and have recently requested without success.
     pub short_elsewhere: Tokens,
-    /// Some region below its fair share is not [served by rate](keeps_to_fair_rate_share), so `short_elsewhere` says
-    /// little about what it needs.
+    /// Some region below its fair share is not [served by rate](keeps_to_fair_rate_share), so
+    /// `short_elsewhere` says little about what it needs.
     pub is_shortage_vague: bool,
     /// Another region has booked a turn at using the bucket, which is too small to divide.
     pub is_booked_elsewhere: bool,
@@ -254,7 +254,9 @@ impl Pool {
         let left = allotments::available_to(&capacity, &ledger, Some(region));
         let is_budget = capacity.slot.policy().is_some_and(|policy| !policy.has_short_windows());
         let is_busy = |r: &LeaseRecord| {
-            r.region != region && !r.is_only_standing() && r.demand.during(BUSY_REQUEST_INTERVAL) >= r.largest_cost
+            r.region != region
+                && !r.is_only_standing()
+                && r.demand.during(BUSY_REQUEST_INTERVAL) >= r.largest_cost
         };
         Some(QuotaView {
             is_drained: !left.is_positive()

@@ -111,8 +111,9 @@ impl Pool {
     #[must_use]
     pub fn withheld(&self, now: Micros) -> Vec<Withholding> {
         let quotas = RunningLimit::all(self, now).filter(|limit| limit.policy.permits().is_none());
-        let of_quota =
-            |quota: RunningLimit<'_>| quota.withholding_of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now));
+        let of_quota = |quota: RunningLimit<'_>| {
+            quota.withholding_of_any_size().or_else(|| self.withheld_in_doubt(quota.id, now))
+        };
         let all = quotas.filter_map(of_quota).chain(self.withheld_by_moves(now));
         all.map(|part| Withholding {
             can_be_given_back: part.can_be_given_back && !self.is_scanning_buckets(),
@@ -157,7 +158,8 @@ impl<'a> RunningLimit<'a> {
             }
             _ if !slot.has_windows() => None,
             (Some(held), Some(schedule)) => {
-                let before = schedule.newest_layout_start().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
+                let before =
+                    schedule.newest_layout_start().unwrap_or_default().min(now - CLOCK_SLACK - Micros(1));
                 let is_settled = pool.is_settled() && schedule.awaited_version().is_none();
                 Some((held, if is_settled { WindowsUntil::Before(before) } else { WindowsUntil::Unsettled }))
             }
@@ -299,7 +301,8 @@ impl<'a> RunningLimit<'a> {
         let lost = self
             .gaps()
             .filter_map(|(member, gaps, at)| Some((self.lost_share(member.id, gaps, at)?, member.name, at)));
-        let gone = self.pool.removed_regions_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
+        let gone =
+            self.pool.removed_regions_with_credit(self.id).filter(|member| !self.is_given_back(member.id));
         lost.chain(gone.map(|member| (Tokens::ZERO, member.name, self.start))).map(|(tokens, name, at)| {
             WithheldPart { cause: WithheldBy::DataLoss(name), tokens, at: WindowsUntil::Before(at) }
         })

@@ -150,7 +150,8 @@ impl LeaseRecord {
             return;
         }
         debug_assert!(slots.ended.is_some() || !self.holds_rate_or_burst(), "new data ends the incarnation");
-        let (lease, kept) = slots.slots_free_from().filter(|_| self.holds_rate_or_burst()).unwrap_or_default();
+        let (lease, kept) =
+            slots.slots_free_from().filter(|_| self.holds_rate_or_burst()).unwrap_or_default();
         let orphan = self.extra.orphan_or_new();
         orphan.add(RateAndBurst { burst, ..RateAndBurst::NONE }, lease.max(slots.forecast.end()));
         if let Some(until) = kept.filter(|_| self.kept.is_any()) {

@@ -214,13 +214,19 @@ impl BucketResizer<'_> {
     /// Enlarges the asking region's standing allotment by half of the pool that no region holds. If nothing
     /// fits although requests wait there, shrinks another region's allotment. The `active` regions have asked
     /// for tokens in the running window.
-    pub(super) fn enlarge(&mut self, ask: &StandingAllotmentRequest, sizing: &AllotmentSizing, active: &[RegionId]) {
+    pub(super) fn enlarge(
+        &mut self,
+        ask: &StandingAllotmentRequest,
+        sizing: &AllotmentSizing,
+        active: &[RegionId],
+    ) {
         let (window, others) = (sizing.window, || self.others(ask.region));
         let is_alone = others().next().is_none() && active.iter().all(|region| *region == ask.region);
         let takes_all = ask.is_awaited && is_alone && sizing.is_brief();
         let (most, step) = if takes_all { (100, 100) } else { (STANDING_MAX_PERCENT, 50) };
         let Some((pool, most)) = sizing.pool.zip(sizing.part(most)) else { return };
-        let counted = |holder: &StandingHolder| holder.counted_in(window).max(self.kept_part_in_window(holder, window));
+        let counted =
+            |holder: &StandingHolder| holder.counted_in(window).max(self.kept_part_in_window(holder, window));
         let room = most - others().map(counted).sum();
         let is_room_coming = others().any(|holder| counted(holder) > holder.tokens);
         let all = &mut self.holders.all;

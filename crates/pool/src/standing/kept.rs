@@ -164,8 +164,11 @@ impl KeptStandingParts {
         let Some(known) = self.regions.get_mut(&ack.region) else { return };
         if known.awaits_ack(now) && known.acked < ack.reductions && ack.reductions <= known.sealed {
             (known.ended, known.acked) = (known.acked, ack.reductions);
-            known.entered =
-                if planted(Bug::KeptStandingFreedMidWindow) { Micros::ZERO } else { latest_usable_window_start(ack.reached) };
+            known.entered = if planted(Bug::KeptStandingFreedMidWindow) {
+                Micros::ZERO
+            } else {
+                latest_usable_window_start(ack.reached)
+            };
         }
         known.sealed = known.made;
     }

@@ -128,7 +128,12 @@ impl Usage {
         (number, true)
     }
 
-    fn place_new(&mut self, of: &UsagePeriod, owner: RowOwner, room: &mut UsageEvictionState<'_>) -> (u64, bool) {
+    fn place_new(
+        &mut self,
+        of: &UsagePeriod,
+        owner: RowOwner,
+        room: &mut UsageEvictionState<'_>,
+    ) -> (u64, bool) {
         let most = room.rows_max;
         match owner.tenant {
             Tenant::Stranger => {
@@ -205,7 +210,8 @@ impl Usage {
 
     /// The key of a period in [`Self::numbers`].
     pub(super) fn key_of(&self, number: u64) -> Option<PeriodKey> {
-        let mut shelves = self.numbers.range(period_key_on_shelf(STRANGERS, &self.periods.get(&number)?.of)..);
+        let mut shelves =
+            self.numbers.range(period_key_on_shelf(STRANGERS, &self.periods.get(&number)?.of)..);
         shelves.find(|(_, of)| **of == number).map(|(key, _)| key.clone())
     }
 

@@ -5,14 +5,16 @@
 
 use crate::demand_mix::DemandMix;
 use crate::entry::{
-    Ack, AckKept, AddRegion, AdvanceReport, LEVEL_EXACT_SINGLE_REGION, ChangeNote, ClockReport, ConfirmErasures,
-    Counted, DescribeDataset, Erase, EstimateReport, FollowGateway, GapReport, GiveBack, GiveBackScope,
-    LEVEL_OPEN_ESTIMATES, Join, LEVEL_USAGE_RECONCILIATION, LEVEL_SLIDING_LEASES, LEVEL_LIVENESS_LEASES, LeaseRequest, LeaseRetention,
-    LegacyOp, LendReserve, LEVEL_REQUEST_INCARNATIONS, NameDataset, OfferDataset, Op, OpenWindow, LEVEL_USAGE_GAP_REPORTS,
-    RateRequest, TokenLeaseOptions, Reconcile, Recounted, RemoveRegion, RenewLiveness, UsageReportOrigin, ResetBucket,
-    ResetNote, Resize, Restart, LEVEL_SAFE_DEFAULTS, LEVEL_SCHEDULED_CHANGES, LEVEL_ON_PARTITION, LEVEL_FAIR_SHARING,
-    LEVEL_SUBSCRIPTIONS, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest, LEVEL_BUCKET_TURNS, TakeOver,
-    TakeReset, TopUp, TopUpKind, TurnBooking, UsageReport, WindowLeaseRequest,
+    Ack, AckKept, AddRegion, AdvanceReport, ChangeNote, ClockReport, ConfirmErasures, Counted,
+    DescribeDataset, Erase, EstimateReport, FollowGateway, GapReport, GiveBack, GiveBackScope, Join,
+    LEVEL_BUCKET_TURNS, LEVEL_EXACT_SINGLE_REGION, LEVEL_FAIR_SHARING, LEVEL_LIVENESS_LEASES,
+    LEVEL_ON_PARTITION, LEVEL_OPEN_ESTIMATES, LEVEL_REQUEST_INCARNATIONS, LEVEL_SAFE_DEFAULTS,
+    LEVEL_SCHEDULED_CHANGES, LEVEL_SLIDING_LEASES, LEVEL_SUBSCRIPTIONS, LEVEL_USAGE_GAP_REPORTS,
+    LEVEL_USAGE_RECONCILIATION, LeaseRequest, LeaseRetention, LegacyOp, LendReserve, NameDataset,
+    OfferDataset, Op, OpenWindow, RateRequest, Reconcile, Recounted, RemoveRegion, RenewLiveness,
+    ResetBucket, ResetNote, Resize, Restart, SetBack, SetBucket, SetCustomers, SetPolicies, SlotRequest,
+    TakeOver, TakeReset, TokenLeaseOptions, TopUp, TopUpKind, TurnBooking, UsageReport, UsageReportOrigin,
+    WindowLeaseRequest,
 };
 use crate::legacy::declared::METERS;
 use crate::levels::feature_level_of_policies;
@@ -248,7 +250,9 @@ impl From<WireOp<'_>> for Op {
             }
             WireOp::ReportUsage(op) => Self::ReportUsage(boxed(op), UsageReportOrigin::Store),
             WireOp::ReportGap(op) => Self::ReportUsage(boxed(op), UsageReportOrigin::StoreWithGap),
-            WireOp::ReportFormerUsage(op, id) => Self::ReportUsage(boxed(op), UsageReportOrigin::LostDataset(id)),
+            WireOp::ReportFormerUsage(op, id) => {
+                Self::ReportUsage(boxed(op), UsageReportOrigin::LostDataset(id))
+            }
             WireOp::GiveBack(op) => Self::GiveBack(boxed(op), GiveBackScope::All),
             WireOp::GiveBackCounted(op) => Self::GiveBack(boxed(op), GiveBackScope::Counted),
             WireOp::SetPolicies(op) => Self::Legacy(LegacyOp::SetPolicies(op.into_owned())),

@@ -73,7 +73,8 @@ impl Pool {
     /// The format to declare for a snapshot of this pool: the oldest that holds all of its state.
     #[must_use]
     pub fn snapshot_format(&self) -> u8 {
-        // Format 15 only appends what is empty below `LEVEL_OPEN_ESTIMATES`, and a reader of 14 stops before it.
+        // Format 15 only appends what is empty below `LEVEL_OPEN_ESTIMATES`, and a reader of 14 stops before
+        // it.
         if self.cluster.feature_level() < LEVEL_OPEN_ESTIMATES { 14 } else { SNAPSHOT_FORMAT }
     }
 

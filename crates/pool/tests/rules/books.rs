@@ -85,7 +85,8 @@ fn an_ended_window_repays_by_its_usage_before_that_is_final() {
 /// Like [`report`], if credit pays for `served` too, which has used `in_other`. Its window ends at an hour.
 fn report_of_both(pool: &mut Pool, [in_quota, in_other, in_credit]: [i64; 3], ends: i64) -> [i64; 3] {
     let (mut ops, other) = (totals(pool, [in_quota, in_credit], 1_000), gaps::policies().remove(0));
-    let [Op::ReportAdvances(advances), Op::ReportUsage(usage, UsageReportOrigin::Store)] = &mut ops[..] else {
+    let [Op::ReportAdvances(advances), Op::ReportUsage(usage, UsageReportOrigin::Store)] = &mut ops[..]
+    else {
         unreachable!()
     };
     let window = Window { start: hour(0), end: hour(ends) };

@@ -186,7 +186,8 @@ fn a_copy_of_lost_data_replaces_its_total_however_often_it_is_reported() {
         ],
     );
     for seq in [1, 2] {
-        let copy = Op::ReportUsage(as_report(report(&pool, A, seq, 90, 0)), UsageReportOrigin::LostDataset(lost));
+        let copy =
+            Op::ReportUsage(as_report(report(&pool, A, seq, 90, 0)), UsageReportOrigin::LostDataset(lost));
         at(&mut pool, 13, [copy]);
     }
     assert_eq!(tell(&mut pool, 13, (A, 3), 4), [(94, false)]);

@@ -38,7 +38,10 @@ impl Shop {
         apply(
             &mut self.0,
             1,
-            [Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)].into_iter().chain(counted).collect(),
+            [Op::ReportUsage(Box::new(report), UsageReportOrigin::Store)]
+                .into_iter()
+                .chain(counted)
+                .collect(),
         );
         assert_eq!(self.0.check(), Ok(()));
     }

@@ -17,7 +17,11 @@ fn erase(name: &str) -> Op {
 fn confirm(pool: &mut Pool, number: u64) {
     let report = UsageReport { periods: Vec::new(), ..*report(pool, 12, "") };
     let confirm = ConfirmErasures { region: A, epoch: report.epoch, seq: report.seq, number };
-    at(pool, 12, vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store), Op::ConfirmErasures(confirm)]);
+    at(
+        pool,
+        12,
+        vec![Op::ReportUsage(Box::new(report), UsageReportOrigin::Store), Op::ConfirmErasures(confirm)],
+    );
 }
 
 fn has(pool: &Pool, text: &str) -> bool {

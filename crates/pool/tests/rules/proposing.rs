@@ -2,7 +2,7 @@
 
 use quorate_fixtures::support::policy;
 use quorate_pool::{
-    ChangeNote, FollowGateway, LEVEL_DEFAULT_OVERSHOOT, Op, LEVEL_ON_PARTITION, SetPolicies, compress,
+    ChangeNote, FollowGateway, LEVEL_DEFAULT_OVERSHOOT, LEVEL_ON_PARTITION, Op, SetPolicies, compress,
 };
 use quorate_quota::limit::Unit;
 use quorate_quota::policy::{Fraction, Mode, OnPartition, Policy, Reserve};

@@ -50,8 +50,8 @@ impl Shop {
         self.seq += 1;
         let (epoch, complete_until) = (self.pool.epoch(region).0, midnight(self.day));
         let report = UsageReport { region, epoch, seq: self.seq, periods, complete_until };
-        let limit =
-            (self.pool.cluster().feature_level() >= LEVEL_ROOM_FOR_CUSTOMERS).then_some(Op::LimitUsage(ROWS_MAX as u32));
+        let limit = (self.pool.cluster().feature_level() >= LEVEL_ROOM_FOR_CUSTOMERS)
+            .then_some(Op::LimitUsage(ROWS_MAX as u32));
         apply(
             &mut self.pool,
             1,

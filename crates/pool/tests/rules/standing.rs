@@ -125,7 +125,11 @@ fn idle_ones_end_after_hours_or_when_memory_is_short() {
         let mut pool = pool.clone();
         apply(&mut pool, idle.0 / 1_000, vec![]);
         for _ in 0..4 {
-            let ask = saves_memory.then_some(StandingAllotmentRequest { region: B, is_awaited: true, saves_memory });
+            let ask = saves_memory.then_some(StandingAllotmentRequest {
+                region: B,
+                is_awaited: true,
+                saves_memory,
+            });
             let other = OpenWindow { policy: 0, name: BucketId([1; 16]), start: Micros::ZERO, ask };
             apply(&mut pool, 0, vec![Op::OpenWindow(other)]);
             live(&mut pool, 40, &[A, B]);

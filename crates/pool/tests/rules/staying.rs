@@ -82,8 +82,9 @@ fn the_leases_of_lost_data_last_until_their_deadline() {
 fn they_end_sooner_once_nobody_can_use_the_lost_data() {
     let asks =
         [None, Some(LeaseRequest { epoch: 2, want: Tokens::ZERO, ..request(A, 1) }), Some(request(B, 1))];
-    for (level, meanwhile) in
-        [LEVEL_USAGE_RECONCILIATION - 1, LEVEL_USAGE_RECONCILIATION].into_iter().flat_map(|l| asks.clone().map(|ask| (l, ask)))
+    for (level, meanwhile) in [LEVEL_USAGE_RECONCILIATION - 1, LEVEL_USAGE_RECONCILIATION]
+        .into_iter()
+        .flat_map(|l| asks.clone().map(|ask| (l, ask)))
     {
         let mut pool = live_cluster_of(vec![limit(100, 100, 0)], level, Micros::seconds(1_800_000_000));
         ask(&mut pool, LeaseRequest { want: WHOLE, ..request(A, 1) });
@@ -96,7 +97,11 @@ fn they_end_sooner_once_nobody_can_use_the_lost_data() {
             live(&mut pool, seconds, &[A, B]);
             pool.free(0, BUCKET, pool.raft_time()).floor()
         });
-        assert_eq!(free, [0, if level == LEVEL_USAGE_RECONCILIATION { 100 } else { 0 }], "{level}, {meanwhile:?}");
+        assert_eq!(
+            free,
+            [0, if level == LEVEL_USAGE_RECONCILIATION { 100 } else { 0 }],
+            "{level}, {meanwhile:?}"
+        );
     }
 }
 

@@ -38,7 +38,10 @@ fn every_kept_version_is_rebuilt_in_its_order() {
         versions.push(policies.clone());
     }
     assert_eq!(change(&mut pool, Some(3), vec![]), Some(PolicyOutcome::Conflict(131)));
-    assert_eq!((pool.trail().changes().count(), pool.trail().oldest_version()), (POLICY_CHANGES_KEPT, Some(31)));
+    assert_eq!(
+        (pool.trail().changes().count(), pool.trail().oldest_version()),
+        (POLICY_CHANGES_KEPT, Some(31))
+    );
     assert_eq!(pool.trail().changes().next().unwrap().note.reason.len(), 510);
     // A membership change and a restore add versions, and keep the history.
     apply(&mut pool, 1, vec![Op::AddRegion(AddRegion { name: "new".into(), previous: 0 })]);

@@ -46,7 +46,11 @@ pub struct ChangeContext {
 impl AbsentLevel {
     /// Creates the state from the pair that [`Self::levels`] returned earlier, or from one level given twice.
     #[must_use]
-    pub fn new(shape: ReserveShape, part: Fraction, [level, level_if_rate_share_falls]: [Option<InitialLevel>; 2]) -> Self {
+    pub fn new(
+        shape: ReserveShape,
+        part: Fraction,
+        [level, level_if_rate_share_falls]: [Option<InitialLevel>; 2],
+    ) -> Self {
         Self { shape, part, level, level_if_rate_share_falls }
     }
 
@@ -67,9 +71,15 @@ impl AbsentLevel {
             return Self { part, level, ..self };
         }
         let fastest = if keeps_part { shape.rate().max(self.shape.rate()) } else { shape.rate() };
-        let after =
-            |level, rate| Some(self.lowest_absent_level(level, rate, when)).filter(|worst| worst.level < shape.cap);
-        Self { shape, part, level: after(level, fastest), level_if_rate_share_falls: after(self.level_if_rate_share_falls, shape.rate()) }
+        let after = |level, rate| {
+            Some(self.lowest_absent_level(level, rate, when)).filter(|worst| worst.level < shape.cap)
+        };
+        Self {
+            shape,
+            part,
+            level: after(level, fastest),
+            level_if_rate_share_falls: after(self.level_if_rate_share_falls, shape.rate()),
+        }
     }
 
     /// The lowest level that an absent bucket can have, assuming that buckets refill at `rate` from the
@@ -78,7 +88,12 @@ impl AbsentLevel {
     /// The worst case is a bucket that is empty at the change, and expires when the former rate would have
     /// filled it. The result is that bucket's level at its expiry. The level does not rise until `rate` would
     /// have refilled that much. A larger capacity adds no tokens.
-    fn lowest_absent_level(&self, before: Option<InitialLevel>, rate: Rate, when: ChangeContext) -> InitialLevel {
+    fn lowest_absent_level(
+        &self,
+        before: Option<InitialLevel>,
+        rate: Rate,
+        when: ChangeContext,
+    ) -> InitialLevel {
         let (old, ChangeContext { dataset_origin, now, delay, .. }) = (self.shape, when);
         let at_expiry =
             |level: Tokens| if rate < old.rate() { level.mul_div(rate.0, old.rate().0) } else { level };

@@ -71,8 +71,14 @@ impl Bucket {
     ) -> Self {
         let log = stored.as_mut().map(Self::take_log).unwrap_or_default();
         if shape.slide().is_some() {
-            let lease =
-                Self::load(stored, shape.lease_only_shape(), AbsentBucket::Full, dataset_origin, session, when);
+            let lease = Self::load(
+                stored,
+                shape.lease_only_shape(),
+                AbsentBucket::Full,
+                dataset_origin,
+                session,
+                when,
+            );
             return lease.with_log(log, shape, dataset_origin, when.now);
         }
         let (shape, standing) = shape.without_standing();
@@ -116,8 +122,9 @@ impl Bucket {
         if own.incarnation == live.incarnation || planted(Bug::IncarnationIgnored) {
             own.until = own.until.max(live.until.min(lease.fenced_until));
         }
-        let is_kept =
-            live.first_kept_incarnation.is_some_and(|first| own.incarnation.is_between(first, live.incarnation));
+        let is_kept = live
+            .first_kept_incarnation
+            .is_some_and(|first| own.incarnation.is_between(first, live.incarnation));
         if is_kept && planted(Bug::KeptLeaseRevived) {
             own.until = live.until;
         }

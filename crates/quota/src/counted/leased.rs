@@ -99,7 +99,8 @@ pub fn shrink(
 /// The permits that a region can still issue. `bucket` must be advanced to the current time.
 #[must_use]
 pub fn available(bucket: &Bucket, count: &CountState, allowance: &Allowance, now: Micros) -> Tokens {
-    let capacity =
-        allowance.limit_at(now).saturating_add(allowance.usable_leased_permits(LeasedPermits::of(bucket).permits));
+    let capacity = allowance
+        .limit_at(now)
+        .saturating_add(allowance.usable_leased_permits(LeasedPermits::of(bucket).permits));
     Tokens::whole(capacity.saturating_sub(count.in_use(now)).max(0))
 }

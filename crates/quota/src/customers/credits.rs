@@ -83,7 +83,9 @@ impl KeptStartingCredits {
     /// records.
     pub(super) fn carry_over(&mut self, id: CustomerId, former: &Customer) {
         if self.0.values().any(|kept| kept.credit_kept_through_plan(former) > kept.own(id)) {
-            Arc::make_mut(&mut self.0).values_mut().for_each(|kept| kept.raise(id, kept.credit_kept_through_plan(former)));
+            Arc::make_mut(&mut self.0)
+                .values_mut()
+                .for_each(|kept| kept.raise(id, kept.credit_kept_through_plan(former)));
         }
     }
 

@@ -75,7 +75,8 @@ impl Customer {
         let next = Self { terms: Some(terms), revision: self.revision, ..Self::unknown(&self.name) };
         let on_calendar =
             policies.filter(|policy| policy.window_period().is_some_and(Period::follows_anchors));
-        let bridges = on_calendar.map(|policy| self.windows_for_restart(&next, policy, at)).collect::<Option<_>>()?;
+        let bridges =
+            on_calendar.map(|policy| self.windows_for_restart(&next, policy, at)).collect::<Option<_>>()?;
         Some(Self { bridges, ..next })
     }
 
@@ -83,7 +84,8 @@ impl Customer {
     /// are dropped, because they would leave it without a current window. `None` if there are none to drop.
     #[must_use]
     pub fn set_back(&self, now: Micros) -> Option<Self> {
-        let has_begun = |bridge: &&AnchorTransition| bridge.windows.first().is_some_and(|first| first.start <= now);
+        let has_begun =
+            |bridge: &&AnchorTransition| bridge.windows.first().is_some_and(|first| first.start <= now);
         let bridges: Vec<AnchorTransition> = self.bridges.iter().filter(has_begun).cloned().collect();
         (bridges.len() < self.bridges.len()).then(|| Self { bridges, ..self.clone() })
     }
@@ -107,8 +109,9 @@ impl Customer {
 
     /// The customer's transitional windows under this policy, from its last change of anchor, oldest first.
     pub(super) fn bridged(&self, policy: &Policy) -> impl Iterator<Item = Window> {
-        let is_its =
-            |bridge: &&AnchorTransition| bridge.policy == policy.name && Some(bridge.period) == policy.window_period();
+        let is_its = |bridge: &&AnchorTransition| {
+            bridge.policy == policy.name && Some(bridge.period) == policy.window_period()
+        };
         self.bridges.iter().find(is_its).into_iter().flat_map(|bridge| &bridge.windows).copied()
     }
 

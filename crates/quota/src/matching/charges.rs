@@ -231,7 +231,8 @@ fn charge_override<'r>(
     };
     let (replaced, staying): (Vec<ChosenRule<'r>>, Vec<ChosenRule<'r>>) =
         rules.iter().copied().partition(|(rule, _)| rule.gives_way);
-    let policy_ignoring_override = staying.iter().find(|(rule, _)| rule.role.is_enforced()).map(|(rule, _)| rule.id);
+    let policy_ignoring_override =
+        staying.iter().find(|(rule, _)| rule.role.is_enforced()).map(|(rule, _)| rule.id);
     let mut takers = replaced.iter().copied().chain(of_gateway.map(|rule| (rule, None)));
     let taker = takers.find(|(rule, _)| rule.takes(limit));
     if let Some(chosen) = taker {

@@ -93,7 +93,9 @@ impl Clauses {
                 continue;
             };
             clauses.exact.visit(value, |id| exact.push(*id));
-            if let Some(path) = loose_path(value).filter(|path| clauses.has_normalized_patterns || path != value) {
+            if let Some(path) =
+                loose_path(value).filter(|path| clauses.has_normalized_patterns || path != value)
+            {
                 clauses.loose.visit(&path, |id| further.push(*id));
             }
         }

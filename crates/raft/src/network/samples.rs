@@ -381,7 +381,11 @@ fn staying_leases() -> Vec<Op> {
             policy: 3,
             name: BucketId([8; 16]),
             start: sent,
-            ask: Some(StandingAllotmentRequest { region: RegionId(1), is_awaited: true, saves_memory: false }),
+            ask: Some(StandingAllotmentRequest {
+                region: RegionId(1),
+                is_awaited: true,
+                saves_memory: false,
+            }),
         }),
     ];
     assert!(ops.iter().all(|op| op.feature_level() == 6));

@@ -1,7 +1,7 @@
 //! A region's return to a single daemon, which takes too long for a test with real processes.
 
 use super::{HostConfig, Publisher, RETIRE_AFTER};
-use crate::history::{ReplicaHistoryFile as _, HistoryOnDisk, ReplicaHistory};
+use crate::history::{HistoryOnDisk, ReplicaHistory, ReplicaHistoryFile as _};
 use quorate_leases::LoopProgress;
 use quorate_limiter::Core;
 use quorate_limiter::active::ActivePolicies;

@@ -174,7 +174,8 @@ pub(super) async fn check_host(
 }
 
 /// The paths whose responses name no tenant. Reading them needs a token only with `admin_reads_need_token`.
-const TENANT_FREE_PATHS: [&str; 5] = ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
+const TENANT_FREE_PATHS: [&str; 5] =
+    ["/metrics", openapi::PATH, "/v1/regions", "/v1/fail-open", "/v1/log-filter"];
 
 /// Middleware that authorizes reads. If an admin token is configured, every path needs a token except the
 /// [`TENANT_FREE_PATHS`] paths, health probes and the console's static files.

@@ -449,7 +449,8 @@ async fn cancel(
     headers: HeaderMap,
     body: Bytes,
 ) -> Result<Json<CustomersChanged>, Problem> {
-    let options = subscriptions::with_reason_from_body(&body, back_office.write_options(peer, &query, &headers)?)?;
+    let options =
+        subscriptions::with_reason_from_body(&body, back_office.write_options(peer, &query, &headers)?)?;
     let no_id = |_| bad_request("id: is no number; give an `id` of the customer's `scheduled`".into());
     let action = EditAction::Cancel(id.parse().map_err(no_id)?);
     let changed =

@@ -258,9 +258,13 @@ fn customers(api: &mut Section<'_>) {
         .parameter(("header", "Quorate-Import"), text(), IMPORT)
         .takes::<Batch>(json!({ "customers": [{ "name": "acme", "plan": "pro" }] }))
         .answers::<CustomersChanged>(200, "Changed, or only checked in a dry run.");
-    with_max_at_stake(api.change("POST /v1/customer-removals", "removeCustomers", "Remove many, all or none"))
-        .takes::<Removals>(json!({ "names": ["acme"] }))
-        .answers::<CustomersRemoved>(200, "Removed, or only described in a dry run.");
+    with_max_at_stake(api.change(
+        "POST /v1/customer-removals",
+        "removeCustomers",
+        "Remove many, all or none",
+    ))
+    .takes::<Removals>(json!({ "names": ["acme"] }))
+    .answers::<CustomersRemoved>(200, "Removed, or only described in a dry run.");
     let orders = json!({ "type": "string", "enum": ["name", "used", "denied"], "default": "name" });
     paged(api.read("GET /v1/customer-search", "searchCustomers", "Find customers and free users"))
         .parameter(("query", "name"), text(), "Only names with this part, in any case.")

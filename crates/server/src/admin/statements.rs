@@ -79,7 +79,8 @@ async fn answer(
         Some("csv") => {
             let rows = stream::try_unfold((Some(None), page), |(after, page)| async move {
                 let Some(after) = after else { return Ok(None) };
-                let found = page(after, BALANCES_PER_CSV_CHUNK).await.map_err(|_| std::io::ErrorKind::Interrupted)?;
+                let found =
+                    page(after, BALANCES_PER_CSV_CHUNK).await.map_err(|_| std::io::ErrorKind::Interrupted)?;
                 Ok::<_, std::io::Error>(Some((
                     csv(found.statements.iter().map(cells)),
                     (found.next.map(Some), page),

@@ -147,8 +147,16 @@ fn selection(query: &[(String, String)]) -> Result<UsageQuery, Problem> {
     let text = |name| parameter(query, name).map(str::to_owned);
     let values = query.iter().filter(|(key, _)| !OWN.contains(&key.as_str())).cloned().collect();
     let TimeRange { from, to } = TimeRange::of(query)?;
-    let bounds_lack_utc_offset = ["from", "to"].map(|name| parameter(query, name).is_some_and(|time| !has_offset(time)));
-    Ok(UsageQuery { policy: text("policy"), customer: text("customer"), values, from, to, bounds_lack_utc_offset })
+    let bounds_lack_utc_offset =
+        ["from", "to"].map(|name| parameter(query, name).is_some_and(|time| !has_offset(time)));
+    Ok(UsageQuery {
+        policy: text("policy"),
+        customer: text("customer"),
+        values,
+        from,
+        to,
+        bounds_lack_utc_offset,
+    })
 }
 
 async fn page(

@@ -135,7 +135,8 @@ impl DecisionBody<'_> {
     }
 
     pub fn explain(&self, decide: &impl Decide, audience: Audience) -> Result<Vec<PolicyReason>, Problem> {
-        self.without_cost(|request| decide.explain(request, audience))?.map_err(|error| match_error_problem(&error))
+        self.without_cost(|request| decide.explain(request, audience))?
+            .map_err(|error| match_error_problem(&error))
     }
 
     /// The buckets that the request would charge. Empty if the request is invalid.
@@ -305,7 +306,9 @@ impl PauseBody<'_> {
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         let length = Micros::millis(*millis);
-        decide.pause(&Request { domain, subject, cost: 0 }, length).map_err(|error| match_error_problem(&error))
+        decide
+            .pause(&Request { domain, subject, cost: 0 }, length)
+            .map_err(|error| match_error_problem(&error))
     }
 }
 
@@ -338,7 +341,10 @@ pub struct SettleBody<'a> {
 impl SettleBody<'_> {
     pub async fn settle<D: Decide>(&self, decide: &D) -> Result<Settlement, Problem> {
         let (cost, costs) = (self.plain_cost()?, self.named_costs()?);
-        decide.settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs }).await.map_err(settle_error_problem)
+        decide
+            .settle(self.receipt.as_str(), ActualCosts { cost, costs: &costs })
+            .await
+            .map_err(settle_error_problem)
     }
 
     pub async fn keep_open<D: Decide>(&self, decide: &D) -> Result<Micros, Problem> {

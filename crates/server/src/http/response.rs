@@ -22,7 +22,8 @@ pub fn forward_auth_response(verdict: &Verdict, choice: &HeaderChoice) -> Respon
     let Some(explanation) = verdict.explanation.as_deref() else { return head };
     let retry_after = verdict.header_fields().and_then(|fields| fields.retry_after);
     let title = status.canonical_reason();
-    let body = ExplainedDenialBody { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
+    let body =
+        ExplainedDenialBody { title, status: status.as_u16(), retry_after, explanation: explanation.into() };
     let mut response = head.map(|_| Full::from(serde_json::to_vec(&body).unwrap_or_default()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Problem::CONTENT_TYPE));
     response

@@ -1,6 +1,6 @@
 //! The counters of each limit under envoyproxy/ratelimit's names, for `/stats`, statsd and Prometheus.
 
-use super::value_stats::{Hits, DescriptorValueStats};
+use super::value_stats::{DescriptorValueStats, Hits};
 use quorate_limiter::Core;
 use quorate_quota::policy::Policy;
 use std::collections::BTreeMap;

@@ -9,7 +9,9 @@ mod for_replicas;
 mod set_back;
 mod supplement;
 
-use super::account::{Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, tokens_needed_for_retry};
+use super::account::{
+    Account, Dataset, OPEN_AHEAD_PERCENT, OpenRequest, advance, is_overdue, tokens_needed_for_retry,
+};
 use super::journal::{self, AccountJournal, JournalRecord, RecoveredAccounts};
 use crate::maps::BucketMap;
 use crate::{ChargeWindow, TakeCharge, TakenCharge};
@@ -149,7 +151,8 @@ impl Accounts {
         let Some(account) = shard.accounts.get_mut(&charge.bucket) else { return };
         if !dataset.covers(charge.initial) {
             let presumed = (self.lost_advance(charge, window) - account.lost).or_zero();
-            (account.lost, account.lost_unspent_tokens) = (account.lost + presumed, account.lost_unspent_tokens + presumed);
+            (account.lost, account.lost_unspent_tokens) =
+                (account.lost + presumed, account.lost_unspent_tokens + presumed);
             account.opened = account.opened.max(account.lost);
         } else {
             let unspent = self.advance(charge, window).max(account.lost_unspent_tokens);
@@ -411,7 +414,8 @@ impl AccountShard {
         let (Account { opened, supplement, expires_at, .. }, dataset_id) = (*account, dataset.id);
         let lost = if planted(Bug::OpenedBackAfterLoss) { Tokens::ZERO } else { opened };
         let lost_unspent_tokens = account.lost_unspent_tokens + account.unspent(charge.shape.cap);
-        let new = Account { dataset_id, expires_at, is_overdue, is_spent_current: true, ..Account::default() };
+        let new =
+            Account { dataset_id, expires_at, is_overdue, is_spent_current: true, ..Account::default() };
         *account = Account { opened, lost, lost_unspent_tokens, supplement, ..new };
     }
 

@@ -4,7 +4,7 @@
 //! The member keeps a *record* in Redis that identifies its data folder (its *installation*). The record's
 //! *condition* is the part that changes while the member runs, such as the Raft commit index.
 
-use super::{CheckProgress, Condition, Folder, RedisUseBasis, InstallationRefusal, Origin, Record};
+use super::{CheckProgress, Condition, Folder, InstallationRefusal, Origin, Record, RedisUseBasis};
 use quorate_quota::amount::Micros;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;

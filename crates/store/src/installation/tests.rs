@@ -49,7 +49,11 @@ fn only_another_folder_waits_for_the_last_daemon() {
     let elsewhere = with_record(found.clone(), |record| record.installation.place = None);
     assert_eq!(own.silence_needed(&elsewhere, NOW), SAME_FOLDER_STOPPED_AFTER);
     assert_eq!(own.silence_needed(&elsewhere, NOW + SAME_FOLDER_STOPPED_AFTER), Micros::ZERO);
-    assert_eq!(own.silence_needed(&elsewhere, Micros::ZERO), SAME_FOLDER_STOPPED_AFTER, "Redis' clock went back");
+    assert_eq!(
+        own.silence_needed(&elsewhere, Micros::ZERO),
+        SAME_FOLDER_STOPPED_AFTER,
+        "Redis' clock went back"
+    );
     assert_eq!(folder(2, Origin::Founded).silence_needed(&found, NOW + NOW), TAKEOVER_AFTER);
 }
 

@@ -5,7 +5,7 @@
 //! their own, and new ones evict the oldest. Redis packs both into strings called *pages*. `report_ids.lua`
 //! does in Redis what [`ReportIds`] does in memory.
 
-use super::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep};
+use super::{FoundReceipt, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptRetention, ReceiptStep};
 use quorate_quota::amount::Micros;
 use std::collections::{HashMap, VecDeque};
 
@@ -47,7 +47,9 @@ impl ReportIds {
         match (step.kept, step.action) {
             (ReceiptRetention::ForADay, ReceiptAction::Revoke) => drop(self.by_id.remove(&step.id)),
             (ReceiptRetention::ForADay, ReceiptAction::Issue) => {
-                let most = usize::try_from(step.limits.max / REPORT_ID_CAPACITY_DIVISOR).unwrap_or(usize::MAX).max(256);
+                let most = usize::try_from(step.limits.max / REPORT_ID_CAPACITY_DIVISOR)
+                    .unwrap_or(usize::MAX)
+                    .max(256);
                 while let Some(&(id, at)) = self.oldest_first.front()
                     && (self.oldest_first.len() >= most || at + LIFETIME <= now)
                 {

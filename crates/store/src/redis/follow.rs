@@ -21,7 +21,9 @@ use super::error::CallError;
 use super::resending::ResendEncoder;
 use super::scripts::{SCRIPTS, ScriptCall, run, run_in_time};
 use super::state::{LiveConnection, RedisState, ShardSession, ShardState};
-use super::wire::{MembershipStep, HeartbeatAnswer, MetaKey, SessionKeys, decode_membership_answer, decode_meta};
+use super::wire::{
+    HeartbeatAnswer, MembershipStep, MetaKey, SessionKeys, decode_membership_answer, decode_meta,
+};
 use super::writers::Writers;
 use crate::Session;
 use crate::resend::{MembershipAnswer, MembershipStatus, Rejoin, RejoinStep, SEQUENCE_TTL, WaitingReplicas};
@@ -158,10 +160,15 @@ async fn deposit(
 /// Sends a replica's heartbeat. Fails unless the replica is still admitted, and has missed no recovery.
 pub(super) async fn send_heartbeat(live: &LiveConnection) -> Result<HeartbeatAnswer, CallError> {
     let writers = live.attached.writers.as_ref().ok_or(CallError::Fenced)?;
-    let call =
-        live.attached.keys.enrol((writers.id, writers.term()), &writers.expected(), MembershipStep::Heartbeat);
+    let call = live.attached.keys.enrol(
+        (writers.id, writers.term()),
+        &writers.expected(),
+        MembershipStep::Heartbeat,
+    );
     match decode_membership_answer(run(&live.client, &SCRIPTS.enrol, call).await?)? {
-        MembershipAnswer { time, full, term, status: MembershipStatus::Admitted } if term == writers.term() => {
+        MembershipAnswer { time, full, term, status: MembershipStatus::Admitted }
+            if term == writers.term() =>
+        {
             writers.note_heartbeat();
             Ok(HeartbeatAnswer { time, full, written_at: time, listed: WaitingReplicas::default() })
         }

@@ -107,7 +107,8 @@ impl Handover {
     /// Decodes a handover. `None` if the bytes are damaged, or of a later format.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (size, compressed) = lz4_flex::block::uncompressed_size(bytes.strip_prefix(&[FORMAT])?).ok()?;
-        let bytes = lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= HANDOVER_BYTES_MAX)?);
+        let bytes =
+            lz4_flex::block::decompress(compressed, Some(size).filter(|size| *size <= HANDOVER_BYTES_MAX)?);
         let StoredHandover { dataset_id, stopped, scripts, journal } =
             postcard::from_bytes(&bytes.ok()?).ok()?;
         let scripts = Vec::from_iter(scripts.into_iter().map(Script::from_lua));

@@ -11,8 +11,8 @@ use super::state::{LiveConnection, RedisState, ShardState};
 use super::timeouts::ABANDON_AFTER;
 use super::wire::{FoundTraces, SessionKeys, decode_record_write, decode_traces};
 use crate::installation::{
-    CheckProgress, Folder, RedisUseBasis, InstallationCheck, InstallationConflict, InstallationRefusal,
-    Origin, Phase, Traces,
+    CheckProgress, Folder, InstallationCheck, InstallationConflict, InstallationRefusal, Origin, Phase,
+    RedisUseBasis, Traces,
 };
 use bytes::Bytes;
 use fred::clients::Client;
@@ -62,10 +62,7 @@ pub(super) async fn await_permission(
     let record = check.first_record(found.traces.record.as_ref(), found.time);
     let discards_data = folder.discards_data(basis, &found.traces);
     if discards_data
-        && matches!(
-            basis,
-            RedisUseBasis::Own | RedisUseBasis::Unrecorded | RedisUseBasis::Successor
-        )
+        && matches!(basis, RedisUseBasis::Own | RedisUseBasis::Unrecorded | RedisUseBasis::Successor)
     {
         quorate_logging::warn!(
             "this Redis has older data than the log names, as after a start on another Redis; it counts as lost"

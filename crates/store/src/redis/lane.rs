@@ -297,7 +297,8 @@ impl Lane {
                 false => (&SCRIPTS.install, keys.install(time_range, installs)),
             };
             all.extend(
-                self.await_call(&live, StoreCall::Install, write_resendable(&live, script, call, decode)).await?,
+                self.await_call(&live, StoreCall::Install, write_resendable(&live, script, call, decode))
+                    .await?,
             );
         }
         Ok(all)

@@ -15,8 +15,8 @@ use super::wire::{KeyPrefix, SessionKeys, decode_publication, decode_time};
 use super::writers::write_resendable;
 use crate::Consent;
 use crate::link::{
-    ABSENT_REPLICAS_MAX, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication, ReplicaLink, REPLICA_STOPPED_CLEANLY,
-    SharedClock,
+    ABSENT_REPLICAS_MAX, CustomersPart, LastPublication, Mailbox, OtherDaemons, Publication,
+    REPLICA_STOPPED_CLEANLY, ReplicaLink, SharedClock,
 };
 use crate::{Session, StoreError};
 use bytes::Bytes;
@@ -161,7 +161,12 @@ impl ReplicaLink for RedisStore {
         self.get(self.first_lane()?.shard.prefix.customers_part(part)).await
     }
 
-    async fn write_opened_account(&self, bucket: BucketId, opened: Bytes, ttl: Micros) -> Result<(), StoreError> {
+    async fn write_opened_account(
+        &self,
+        bucket: BucketId,
+        opened: Bytes,
+        ttl: Micros,
+    ) -> Result<(), StoreError> {
         self.write_value(None, |keys, _| keys.opened(&bucket), opened, ttl).await
     }
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The reason for data loss if a slot's migration has ended on its source.
-pub(super) const MIGRATION_BROKEN_OFF: &str = "the move of a slot has broken off, and may have taken keys with it";
+pub(super) const MIGRATION_BROKEN_OFF: &str =
+    "the move of a slot has broken off, and may have taken keys with it";
 const TARGET_REPLACED: &str = "a slot's new master has restarted or was replaced while its keys were moving";
 /// Redis counts its uptime in whole seconds.
 const UPTIME_ERROR: Duration = Duration::from_secs(1);

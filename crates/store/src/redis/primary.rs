@@ -38,7 +38,8 @@ impl PrimaryWatch {
 
     pub(super) async fn run(&self, deployment: &Deployment, is_member: bool) -> Infallible {
         let interval = || {
-            let is_eager = is_member && self.in_doubt_since().is_some_and(|at| at.elapsed() < FAST_POLLING_FOR);
+            let is_eager =
+                is_member && self.in_doubt_since().is_some_and(|at| at.elapsed() < FAST_POLLING_FOR);
             if is_eager { EAGER_INTERVAL } else { INTERVAL }
         };
         let mut verdicts = deployment.poll_sentinels(&interval);

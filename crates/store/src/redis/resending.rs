@@ -9,7 +9,7 @@ use super::scripts::{SCRIPTS, ScriptCall, run_in_time};
 use super::sent::UnpackedTakes;
 use super::wire::{AnswerReader, CallOptions, SessionKeys, TakeBatch, resent_range};
 use super::writers::AnsweredCall;
-use crate::resend::{RemainingCalls, Deposit, Effect, Remembered, takes_for_resending};
+use crate::resend::{Deposit, Effect, RemainingCalls, Remembered, takes_for_resending};
 use bytes::Bytes;
 use fred::clients::Client;
 use fred::types::Key;

@@ -12,7 +12,9 @@ use super::shard_clock::ShardClock;
 use super::split::{by_shard, scatter};
 use super::state::RedisState;
 use super::wire::KeyCount;
-use crate::{Charge, Install, KeptLease, Prepare, Prepared, ReceiptCustomer, Session, StoreError, Take, Taken};
+use crate::{
+    Charge, Install, KeptLease, Prepare, Prepared, ReceiptCustomer, Session, StoreError, Take, Taken,
+};
 use across::CrossShardTake;
 use futures::future::{join_all, try_join_all};
 use quorate_quota::amount::{Micros, Tokens};
@@ -207,7 +209,9 @@ impl Shards {
 fn only_shard(placement: Placement, take: &Take) -> Option<usize> {
     let home = match take.receipt.as_deref() {
         None => None,
-        Some(step) if placement == Placement::ByCustomer && matches!(step.home, ReceiptCustomer::Alone(_)) => {
+        Some(step)
+            if placement == Placement::ByCustomer && matches!(step.home, ReceiptCustomer::Alone(_)) =>
+        {
             Some(placement.shard_of_receipt(step))
         }
         // An earlier attempt with this id may have spanned shards and left a receipt on each, which one

@@ -17,7 +17,7 @@ use super::scripts::{SCRIPTS, run_in_time};
 use super::state::RedisState;
 use super::wire::{MembershipStep, MetaKey, SessionKeys, decode_membership_answer};
 use crate::Contender;
-use crate::resend::{RemainingCalls, MembershipStatus, STANDBY};
+use crate::resend::{MembershipStatus, RemainingCalls, STANDBY};
 
 /// Keeps the standby's promise on one shard. While the member's session `is_alive`, records its term and
 /// answers its recoveries. Otherwise fails if the server's term is below the recorded one.

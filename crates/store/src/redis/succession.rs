@@ -77,7 +77,8 @@ async fn complete_shard(
         }
     }
     let stopped = shard.predecessor().unwrap_or_default();
-    if meta.gate.is_some_and(|gate| gate.until.0 >= EXACT_MAX) && meta.time > stopped.at + MEMBER_HANDOVER_TTL {
+    if meta.gate.is_some_and(|gate| gate.until.0 >= EXACT_MAX) && meta.time > stopped.at + MEMBER_HANDOVER_TTL
+    {
         return Err(
             state.declare_lost("it may lack the calls of a replica that has started while no member ran")
         );

@@ -22,8 +22,8 @@ pub(super) use calls::{AttachCall, DatasetMark, KeyPrefix, SessionKeys};
 pub(super) use encoding::AnswerReader;
 pub(super) use installation::{FoundTraces, decode_record_write, decode_traces};
 pub(super) use membership::{
-    MembershipStep, RecoveryCall, decode_deposits, decode_membership_answer, decode_numbers, decode_open, decode_term,
-    resent_range,
+    MembershipStep, RecoveryCall, decode_deposits, decode_membership_answer, decode_numbers, decode_open,
+    decode_term, resent_range,
 };
 pub(super) use receipts::decode_receipt_room;
 pub(super) use replicas::{MetaKey, decode_meta, decode_publication};

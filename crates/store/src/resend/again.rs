@@ -4,8 +4,8 @@
 //! its first answer reported. A *receipt* is the store's record of a request's idempotency id.
 
 use crate::{
-    Charge, ChargeOutcome, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptRetention, ReceiptOutcome, Take,
-    Taken,
+    Charge, ChargeOutcome, KeptLease, Prepare, Prepared, ReceiptAction, ReceiptOutcome, ReceiptRetention,
+    Take, Taken,
 };
 use quorate_bugs::{Bug, planted};
 use quorate_quota::amount::{Micros, Tokens};
@@ -21,7 +21,10 @@ const BUCKET_LIFETIME_MIN: Micros = Micros::seconds(3);
 /// Rewrites the requests of a call that ran `age` ago so that none can be denied. Leaves out the requests
 /// that changed nothing.
 #[must_use]
-pub fn takes_for_resending<'a>(call: impl IntoIterator<Item = (&'a Take, &'a Taken)>, age: Micros) -> Vec<Take> {
+pub fn takes_for_resending<'a>(
+    call: impl IntoIterator<Item = (&'a Take, &'a Taken)>,
+    age: Micros,
+) -> Vec<Take> {
     let mut levels = BTreeMap::new();
     let again = |(take, taken)| {
         let mut again = forced(take, taken, age)?;

@@ -330,7 +330,8 @@ mod tests {
         call(&mut replica, 2, Some('x'));
         call(&mut replica, 5, Some('y'));
         journal.inherit(REPLICA, replica, Micros::seconds(6));
-        let opened = RecoveryOpenAnswer { session: 1, membership: vec![REPLICA], ..RecoveryOpenAnswer::default() };
+        let opened =
+            RecoveryOpenAnswer { session: 1, membership: vec![REPLICA], ..RecoveryOpenAnswer::default() };
         let step = Recovery::default().opened(&mut journal, opened, false, Micros::ZERO);
         assert_eq!(resent(step), [(1, 'a'), (1, 'x'), (1, 'b'), (2, 'c'), (2, 'y')]);
     }

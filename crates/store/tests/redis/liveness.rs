@@ -6,7 +6,7 @@ use crate::suite::prepare;
 use crate::support::*;
 use fred::prelude::*;
 use quorate_quota::amount::{Micros, Tokens};
-use quorate_store::link::{Bytes, OtherDaemons, Publication, ReplicaLink, REPLICA_GATE_LIFETIME_MAX};
+use quorate_store::link::{Bytes, OtherDaemons, Publication, REPLICA_GATE_LIFETIME_MAX, ReplicaLink};
 use quorate_store::redis::RedisStore;
 use quorate_store::{AnyStore, Store};
 use quorate_testing::untimed;

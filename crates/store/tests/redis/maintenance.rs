@@ -10,7 +10,7 @@ use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::{AbsentBucket, Lease, LeaseEnd, ReserveShape, StoreWindow, WindowStart};
 use quorate_quota::counted::{CountAction, CountKind};
 use quorate_store::ReceiptAction::{Issue, Read, Settle};
-use quorate_store::link::{OtherDaemons, ReplicaLink, REPLICA_STOPPED_CLEANLY};
+use quorate_store::link::{OtherDaemons, REPLICA_STOPPED_CLEANLY, ReplicaLink};
 use quorate_store::redis::{RedisConfig, RedisStore};
 use quorate_store::{
     CountPage, CountStatus, Install, KeptLease, KeyCursor, Listing, Prepare, Prepared, ReceiptLimits,
@@ -317,7 +317,11 @@ async fn the_calls_of_a_replica_that_has_stopped_are_sent_again() {
     replica.stop(&redis).await;
     assert_eq!(crash(&mut redis, &store).await, first);
     assert_eq!(level(&store, b).await, 7);
-    assert_eq!(retry(|| store.absent_since(Micros(2))).await, [(7, REPLICA_STOPPED_CLEANLY)], "it has gone with no usage");
+    assert_eq!(
+        retry(|| store.absent_since(Micros(2))).await,
+        [(7, REPLICA_STOPPED_CLEANLY)],
+        "it has gone with no usage"
+    );
 }
 
 #[tokio::test]

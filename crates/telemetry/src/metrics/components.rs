@@ -1,9 +1,10 @@
 //! The metric groups of the store (Redis, or memory), the Raft leader, the pool and a region's replicas. Each
 //! of these components holds a clone of its group.
 
-use super::kinds::{Histogram, ComputedMetricFamily, ComputedMetric, family};
+use super::kinds::{ComputedMetric, ComputedMetricFamily, Histogram, family};
 use super::labels::{
-    ALLOWED, DENIED, OperationLabel, PolicyLabel, PolicyDimensionLabels, PolicyHolderLabels, ResultLabel, StoreCall,
+    ALLOWED, DENIED, OperationLabel, PolicyDimensionLabels, PolicyHolderLabels, PolicyLabel, ResultLabel,
+    StoreCall,
 };
 use super::table::*;
 use prometheus_client::metrics::counter::Counter;

@@ -5,7 +5,7 @@
 //! a region submits to the Raft log.
 
 use super::components::{PoolMetrics, RaftMetrics, ReplicaMetrics, StoreMetrics};
-use super::kinds::{Histogram, ComputedMetricFamily, ComputedMetric, TokenCounter, family};
+use super::kinds::{ComputedMetric, ComputedMetricFamily, Histogram, TokenCounter, family};
 use super::labels::*;
 use super::per_policy::PolicyCounters;
 use super::policy::PolicyMetrics;

@@ -12,7 +12,6 @@ use quorate_region::Region;
 use quorate_store::{CountPage, CountStatus, KeyCursor, RegionStore, Session, StoreError, StoredCount};
 use tokio::task::JoinSet;
 
-
 /// The time before a search for erased customers' counts is repeated, if it failed or ran while charges could
 /// still arrive.
 const SEARCH_AGAIN_AFTER: Micros = Micros::seconds(2);
@@ -61,11 +60,7 @@ impl UsageReports {
     ) {
         if let Some(result) = self.eraser.running.try_join_next() {
             let search = result.ok().and_then(|searched| {
-                searched
-                    .inspect_err(
-                        |error| quorate_logging::debug!(%error, "an erasure must wait"),
-                    )
-                    .ok()
+                searched.inspect_err(|error| quorate_logging::debug!(%error, "an erasure must wait")).ok()
             });
             self.eraser.done = search.filter(|search| search.is_last);
             self.eraser.next_at = if self.eraser.done.is_some() { now } else { now + SEARCH_AGAIN_AFTER };
@@ -89,8 +84,8 @@ impl UsageReports {
         // Charges that daemons still hold in memory contain the name too. Replicas send theirs soon after an
         // outage.
         let has_just_resumed = !self.store_answered.is_within(super::USAGE_DELAY_MAX, now);
-        let awaits_replicas =
-            core.replicas().are_expected() && (has_just_resumed || self.awaits_outage_charges(core, |_| true, now));
+        let awaits_replicas = core.replicas().are_expected()
+            && (has_just_resumed || self.awaits_outage_charges(core, |_| true, now));
         let search =
             ErasureSearch { names, number, session, is_last: !core.has_backlog() && !awaits_replicas };
         let store = region.session_store();

@@ -7,7 +7,9 @@ use super::of_replicas::ReplicaUsage;
 use super::pace::{COUNTS_MAX, keep_within_budget};
 use super::{ReportId, UsageReports, by_period, ops_with_report};
 use quorate_clock as clock;
-use quorate_pool::{GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaUsageOutcome, UsageReportOrigin, UsageReport};
+use quorate_pool::{
+    GAP_BUCKETS_MAX, GapCause, GapReport, Op, ReplicaUsageOutcome, UsageReport, UsageReportOrigin,
+};
 use quorate_quota::amount::Micros;
 use quorate_quota::bucket::BucketId;
 use quorate_raft::Log;
@@ -17,7 +19,6 @@ use quorate_store::{Listing, RegionStore};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-
 
 /// One report says of at most this many replicas whether they have lost usage.
 const FATES_MAX: usize = 256;

@@ -6,7 +6,7 @@
 use super::by_period;
 use super::pace::{COUNTS_USUAL, keep_within_budget};
 use quorate_clock as clock;
-use quorate_pool::{Op, Recounted, UsageReportOrigin, UsageReport};
+use quorate_pool::{Op, Recounted, UsageReport, UsageReportOrigin};
 use quorate_quota::amount::Micros;
 use quorate_quota::estimates::EstimateLabel;
 use quorate_quota::usage::{AdvanceLabel, UsageLabel};
@@ -14,7 +14,6 @@ use quorate_raft::Log;
 use quorate_region::Region;
 use quorate_region::pace::PROPOSE_WITHIN;
 use quorate_store::{CountPage, KeyCursor, RegionStore, StoredCount};
-
 
 /// How long one search may hold up the lease loop.
 const SEARCH_MAX: Micros = Micros::millis(100);
@@ -36,7 +35,9 @@ pub(super) struct Recount {
 enum RecountCursor {
     At(KeyCursor),
     /// The scan is over. `is_whole` is false if the store refused to be scanned.
-    End { is_whole: bool },
+    End {
+        is_whole: bool,
+    },
 }
 
 impl Default for RecountCursor {
@@ -96,11 +97,8 @@ async fn search(
         && clock::now() < until
     {
         let page = store.find_counts(cursor).await;
-        let page = page
-            .inspect_err(
-                |error| quorate_logging::debug!(%error, "usage cannot be searched yet"),
-            )
-            .ok()?;
+        let page =
+            page.inspect_err(|error| quorate_logging::debug!(%error, "usage cannot be searched yet")).ok()?;
         let CountPage::Found { counts, next, dropped_until } = page else {
             quorate_logging::warn!(
                 "Redis refuses SCAN, so usage since the snapshot is reported again only for buckets that are used again"

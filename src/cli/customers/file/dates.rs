@@ -33,7 +33,8 @@ pub(super) fn read(cell: &str) -> Result<String, String> {
     let (day, time) = time_at.map_or((text, None), |at| (&text[..at], Some(text[at..].trim())));
     let invalid =
         |problem| format!("`anchor` {problem}: {}; format the column as 2026-03-17 21:00", excerpt(cell));
-    let Some(day) = with_named_month(day).or_else(|| parse_numeric_date(day.trim_end_matches([',', ' ']))) else {
+    let Some(day) = with_named_month(day).or_else(|| parse_numeric_date(day.trim_end_matches([',', ' '])))
+    else {
         return Ok(cell.to_owned());
     };
     let (year, month, day) = day.ok_or_else(|| invalid("could be more than one day"))?;

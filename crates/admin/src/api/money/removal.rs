@@ -52,9 +52,11 @@ impl Removal<'_> {
         let buckets = cohorts.buckets(&sample, policy);
         let [before, after] = [*snapshot, after].map(|snapshot| snapshot.balances_in(&buckets, policy));
         let voided = sample.amounts(|id| before.left(id).saturating_sub(after.left(id)));
-        before.money_item_if_nonzero(policy, MoneyState::VOIDED, voided, |sum, customers| match policy.is_prepaid() {
-            true => format!("sets aside {sum} of credit of {customers}, until they are registered again"),
-            false => format!("voids {sum} in the running windows of {customers}"),
+        before.money_item_if_nonzero(policy, MoneyState::VOIDED, voided, |sum, customers| {
+            match policy.is_prepaid() {
+                true => format!("sets aside {sum} of credit of {customers}, until they are registered again"),
+                false => format!("voids {sum} in the running windows of {customers}"),
+            }
         })
     }
 

@@ -2,7 +2,7 @@ use super::*;
 use crate::testing::parse_policies;
 use quorate_fixtures::cluster::{A, apply, live_cluster_of};
 use quorate_pool::probes::take_work;
-use quorate_pool::{FEATURE_LEVEL, Op, UsageReportOrigin, UsageCount, UsageReport};
+use quorate_pool::{FEATURE_LEVEL, Op, UsageCount, UsageReport, UsageReportOrigin};
 use quorate_quota::customers::{Adjustment, Customer, CustomerTerms, EntryChange};
 use quorate_quota::usage::{UsagePeriod, Values};
 use std::ops::Range;

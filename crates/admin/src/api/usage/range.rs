@@ -32,7 +32,10 @@ impl WindowRule {
             Some(zone) => time.map(|time| zone.local_to_unix(time)),
             None => time,
         };
-        let (from, to) = (in_zone(query.from, query.bounds_lack_utc_offset[0]), in_zone(query.to, query.bounds_lack_utc_offset[1]));
+        let (from, to) = (
+            in_zone(query.from, query.bounds_lack_utc_offset[0]),
+            in_zone(query.to, query.bounds_lack_utc_offset[1]),
+        );
         let (from, to) = (from.unwrap_or(-Micros::MAX), to.unwrap_or(Micros::MAX));
         match self {
             Self::End => from < window.end && window.end <= to,

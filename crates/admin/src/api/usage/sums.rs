@@ -158,7 +158,7 @@ mod tests {
     use super::*;
     use quorate_fixtures::cluster::{A, apply, live_cluster_of};
     use quorate_pool::probes::take_work;
-    use quorate_pool::{FEATURE_LEVEL, Op, UsageReportOrigin, Usage, UsageCount, UsageReport};
+    use quorate_pool::{FEATURE_LEVEL, Op, Usage, UsageCount, UsageReport, UsageReportOrigin};
     use quorate_quota::amount::Micros;
     use quorate_quota::calendar::Window;
     use quorate_quota::usage::{UsagePeriod, Values};

@@ -73,7 +73,8 @@ impl HourOfBucketDenials {
 
     pub fn erase(&mut self, names: &ErasedNames) {
         self.peaks.retain(|_, peak| !names.matches_hashed_values(peak.bucket, peak.label.hashes()));
-        let erased = self.named().filter(|(_, count)| names.matches_hashed_values(count.bucket, count.label.hashes()));
+        let erased =
+            self.named().filter(|(_, count)| names.matches_hashed_values(count.bucket, count.label.hashes()));
         let erased = Vec::from_iter(erased.map(|(cause, _)| cause));
         erased.iter().for_each(|cause| self.anonymize_count(*cause));
     }

@@ -209,7 +209,8 @@ fn a_flood_of_names_is_bounded_and_spares_the_most_denied_for_a_day() {
         member.save(folder.path());
         assert!(member.history.hours[&0].hour.names.len() <= NAMES_MAX);
     }
-    for (minute, name) in [(6, Some("zoe")), (DENIALS_RANKED_MINUTES + 59, Some("zoe")), (DENIALS_RANKED_MINUTES + 60, None)]
+    for (minute, name) in
+        [(6, Some("zoe")), (DENIALS_RANKED_MINUTES + 59, Some("zoe")), (DENIALS_RANKED_MINUTES + 60, None)]
     {
         member.deny([], 0, minute);
         member.save(folder.path());

@@ -6,7 +6,7 @@
 use super::{RECORD_ERROR_MAX, RatePlanner};
 use crate::borrower::types::LeasePlan;
 use quorate_quota::amount::{Micros, Rate, Tokens};
-use quorate_quota::lease_times::{LEASE_IMBALANCE_TIME_MAX, LEASE_IMBALANCE_PERCENT};
+use quorate_quota::lease_times::{LEASE_IMBALANCE_PERCENT, LEASE_IMBALANCE_TIME_MAX};
 
 /// A lease that is fuller or emptier than the rest of the bucket is left alone if its own refill covers the
 /// difference within this time.
@@ -21,7 +21,8 @@ impl RatePlanner<'_> {
         Some(LeasePlan { demand: Rate::ZERO, ..self.keep(burst, tokens) })
     }
 
-    /// When [`Self::rebalance_idle_lease`] is due. `None` while the lease is about as full as the rest of the bucket.
+    /// When [`Self::rebalance_idle_lease`] is due. `None` while the lease is about as full as the rest of the
+    /// bucket.
     pub(super) fn rebalance_at(&self) -> Option<Micros> {
         self.balanced_lease().map(|_| self.quiet_at())
     }

@@ -75,7 +75,8 @@ impl RatePlanner<'_> {
             return None;
         }
         let lacks = (wanted - state.level).or_zero();
-        let more = lacks + stock.usual.max(input.anticipated_queue_cost()).max(input.demand.during(STOCK_FOR));
+        let more =
+            lacks + stock.usual.max(input.anticipated_queue_cost()).max(input.demand.during(STOCK_FOR));
         let leaves_little = !self.fills_slowly && free - more < self.view.whole.1.percent(LEFTOVER_PERCENT);
         let serves_waiting = is_doubted || free >= self.deficit_of_one_request();
         Some(LeasePlan {

@@ -91,7 +91,9 @@ pub(super) async fn take_over<S: Store>(
         return Ok(false);
     }
     if !planted(Bug::LocalStartsFull) {
-        local.lower(read, whole.cap - tokens_known_used(core, &pooled, line, is_cut_off_or_slow).await?).await?;
+        local
+            .lower(read, whole.cap - tokens_known_used(core, &pooled, line, is_cut_off_or_slow).await?)
+            .await?;
     }
     Ok(true)
 }

@@ -12,7 +12,9 @@ use quorate_quota::amount::{Micros, Rate, Scale, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::calendar::Window;
 use quorate_quota::matching::MatchedCharge;
-use quorate_store::{ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptStep};
+use quorate_store::{
+    ReceiptAction, ReceiptCustomer, ReceiptId, ReceiptLimits, ReceiptRetention, ReceiptStep,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The backlog on disk. Times are stored as ages, since the next daemon may have another monotonic clock.
@@ -146,8 +148,11 @@ impl Backlog {
         let mut homes = saved.homes.into_iter();
         for SavedReport { id, action, digest, windows_at, is_brief, call_age, costs } in saved.reports {
             let home = homes.next().unwrap_or_default();
-            let kept =
-                kept.next().unwrap_or(if is_brief { ReceiptRetention::Briefly } else { ReceiptRetention::AsUsual });
+            let kept = kept.next().unwrap_or(if is_brief {
+                ReceiptRetention::Briefly
+            } else {
+                ReceiptRetention::AsUsual
+            });
             let step = ReceiptStep { id, home, action, digest, windows_at, kept, limits };
             let costs =
                 costs.into_iter().map(|cost| cost.restore(saved_at, plans.next().flatten())).collect();

@@ -14,7 +14,7 @@ use quorate_pool::{ClassSample, DemandMixPart, ShareSample, Unleased};
 use quorate_quota::amount::{Micros, Tokens};
 use quorate_quota::bucket::BucketId;
 use quorate_quota::limit::TokenBucket;
-use quorate_quota::policy::{Fraction, TenantInClass, Sharing, YIELDS_MAX};
+use quorate_quota::policy::{Fraction, Sharing, TenantInClass, YIELDS_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -236,7 +236,13 @@ impl Drop for SharedBucket {
 }
 
 impl SharedBucketState {
-    fn add(&mut self, (sharer, name): (TenantInClass, &Arc<str>), counts: RequestCosts, is_here: bool, now: Micros) {
+    fn add(
+        &mut self,
+        (sharer, name): (TenantInClass, &Arc<str>),
+        counts: RequestCosts,
+        is_here: bool,
+        now: Micros,
+    ) {
         self.tenants.count((sharer, name), counts, is_here, now);
         if counts.largest.is_positive() {
             let rank = usize::from(sharer.class.0).min(YIELDS_MAX);

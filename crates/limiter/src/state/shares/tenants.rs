@@ -125,7 +125,8 @@ fn decay_factor(time: Micros, half_life: Micros) -> f64 {
 
 impl TenantTable {
     pub(super) fn new(half_life: Micros) -> Self {
-        let of_demand = half_life.mul_div(DEMAND_HALF_LIFE_FACTOR, 1).clamp(DEMAND_HALF_LIFE.0, DEMAND_HALF_LIFE.1);
+        let of_demand =
+            half_life.mul_div(DEMAND_HALF_LIFE_FACTOR, 1).clamp(DEMAND_HALF_LIFE.0, DEMAND_HALF_LIFE.1);
         let (all, parts_here, overloads) = Default::default();
         Self { all, half_lives: (half_life, of_demand), usual_spread: 1.0, parts_here, overloads }
     }
@@ -153,7 +154,12 @@ impl TenantTable {
 
     /// Adds `tokens` to the tenant's use, and returns its earlier use in all daemons and regions. See
     /// [`SharedBucket::take`](super::SharedBucket::take).
-    pub(super) fn take(&mut self, named_sharer: (TenantInClass, &Arc<str>), tokens: Tokens, now: Micros) -> Tokens {
+    pub(super) fn take(
+        &mut self,
+        named_sharer: (TenantInClass, &Arc<str>),
+        tokens: Tokens,
+        now: Micros,
+    ) -> Tokens {
         let usual_spread = self.usual_spread;
         let tenant = self.current(named_sharer, now);
         let recent_use = tenant.taken_here * tenant.spread.unwrap_or(usual_spread);

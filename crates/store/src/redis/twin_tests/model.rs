@@ -180,7 +180,10 @@ impl CountModel {
         let advanced = charged.iter().map(|(id, kind, allowance)| {
             let mut count = self.stored.get(id).cloned().unwrap_or_else(|| CountState::new(*kind));
             count.advance(allowance.span, when.now);
-            (count, allowance.allowing_for_data_loss(dataset_origin, when.now).with_leased(leased_permits(*id)))
+            (
+                count,
+                allowance.allowing_for_data_loss(dataset_origin, when.now).with_leased(leased_permits(*id)),
+            )
         });
         let advanced: Vec<_> = advanced.collect();
         let checked = counted::check(&advanced, &charges, when);

@@ -3,8 +3,8 @@
 use super::trace::Trace;
 use super::{Scripts, Server, TEST_CLOCK, calls_of};
 use crate::ReceiptAction::{Issue, Read, Retire, Revoke, Settle};
-use crate::ReceiptRetention;
 use crate::ReceiptOutcome::{Applied, Found, NoRoom};
+use crate::ReceiptRetention;
 use crate::redis::server_info::info_field;
 use crate::redis::wire::{self, CallOptions, TakeBatch};
 use crate::{ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptStep, Receipts, Take};
@@ -47,8 +47,8 @@ impl Trace<'_> {
     }
 
     fn step_of_any_lifetime(&mut self, limits: ReceiptLimits) -> ReceiptStep {
-        let kept =
-            [ReceiptRetention::AsUsual, ReceiptRetention::Briefly, ReceiptRetention::ForADay][self.rng.random_range(0..3)];
+        let kept = [ReceiptRetention::AsUsual, ReceiptRetention::Briefly, ReceiptRetention::ForADay]
+            [self.rng.random_range(0..3)];
         let step = self.receipt_step(limits);
         let is_resent = kept == ReceiptRetention::Briefly && matches!(step.action, Settle | Revoke | Retire);
         ReceiptStep { kept: if is_resent { ReceiptRetention::MayHaveExpired } else { kept }, ..step }

@@ -422,9 +422,14 @@ impl<'a> Trace<'a> {
         when.inspect(|_| self.calls.answered(sequence));
         let copy =
             self.rng.random_bool(0.3).then(|| AnswerCopy::of(1, sequence)).filter(|_| batch.has_usage());
-        let (lacks_setrange, lacks_legacy_receipt_keys) = (self.rng.random_bool(0.1), sequence.number % 2 == 0);
-        let options =
-            CallOptions { sequence: Some((&numbers, sequence)), copy, lacks_setrange, lacks_legacy_receipt_keys };
+        let (lacks_setrange, lacks_legacy_receipt_keys) =
+            (self.rng.random_bool(0.1), sequence.number % 2 == 0);
+        let options = CallOptions {
+            sequence: Some((&numbers, sequence)),
+            copy,
+            lacks_setrange,
+            lacks_legacy_receipt_keys,
+        };
         let (script, call, layout) = batch.into_call(&self.keys, time_range, options);
         assert_eq!(script == TakeScript::Counts, counted);
         let script = if counted { &self.scripts.take_counts } else { &self.scripts.take };

@@ -139,7 +139,8 @@ impl TakeBatch {
         }
         for charge in &take.usage {
             is_usual &= self.put_usage(charge);
-            self.needs_answer_copy |= charge.cost > 0 && !layout.has_receipt && take.if_late != LateAnswerRule::Stands;
+            self.needs_answer_copy |=
+                charge.cost > 0 && !layout.has_receipt && take.if_late != LateAnswerRule::Stands;
         }
         self.requests[header] = i64::from(layout.buckets)
             + i64::from(layout.usage)
@@ -269,7 +270,8 @@ impl TakeBatch {
         for place in &self.usage_positions {
             self.requests[*place] += i64::from(FIRST_KEY) + buckets + leases;
         }
-        let (may_patch, own_keys) = (!options.lacks_setrange, if options.lacks_legacy_receipt_keys { 0 } else { steps });
+        let (may_patch, own_keys) =
+            (!options.lacks_setrange, if options.lacks_legacy_receipt_keys { 0 } else { steps });
         let head = [buckets, leases, usage, steps, may_patch.into(), self.needs_memory.into(), own_keys];
         let mut encoded = Vec::with_capacity(8 * (head.len() + self.requests.len()));
         head.iter().chain(&self.requests).for_each(|number| put(&mut encoded, *number));

@@ -304,8 +304,11 @@ impl SessionKeys {
 
     /// Encodes a call that shrinks leases. Either all `prepares` must be for concurrency limits, or none.
     pub fn prepare_any(&self, time_range: TimeRange, prepares: &[Prepare]) -> ScriptCall {
-        let encode =
-            if prepares.iter().any(Prepare::is_concurrency_limit) { Self::prepare_permits } else { Self::prepare };
+        let encode = if prepares.iter().any(Prepare::is_concurrency_limit) {
+            Self::prepare_permits
+        } else {
+            Self::prepare
+        };
         encode(self, time_range, prepares)
     }
 

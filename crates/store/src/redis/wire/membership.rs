@@ -13,8 +13,8 @@ use crate::redis::scripts::ScriptCall;
 use crate::redis::server_info::ServerInfo;
 use crate::redis::timeouts::META_TTL;
 use crate::resend::{
-    CallJournal, MembershipAnswer, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER, RecoveryOpenAnswer,
-    SequenceNumber, WaitingReplicas,
+    CallJournal, MembershipAnswer, MembershipChange, MembershipStatus, REPLICA_REMOVED_AFTER,
+    RecoveryOpenAnswer, SequenceNumber, WaitingReplicas,
 };
 use bytes::{Buf as _, Bytes};
 use fred::types::Key;

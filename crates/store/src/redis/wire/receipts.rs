@@ -9,7 +9,7 @@ use super::encoding::{AnswerReader, exact, exact_u64, malformed, put};
 use crate::redis::clock::TimeRange;
 use crate::redis::error::CallError;
 use crate::redis::scripts::ScriptCall;
-use crate::{FoundReceipt, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptOutcome, ReceiptStep};
+use crate::{FoundReceipt, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptRetention, ReceiptStep};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fred::types::Key;
 use itoa::Integer as _;

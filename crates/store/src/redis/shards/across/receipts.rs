@@ -18,8 +18,8 @@ use super::CrossShardTake;
 use crate::redis::split::is_refund_or_release;
 use crate::redis::timeouts::QUEUE_WAIT_MAX;
 use crate::{
-    Charge, LateAnswerRule, ReceiptAction, ReceiptId, ReceiptRetention, ReceiptLimits, ReceiptOutcome, ReceiptStep,
-    StoreError, Take, Taken,
+    Charge, LateAnswerRule, ReceiptAction, ReceiptId, ReceiptLimits, ReceiptOutcome, ReceiptRetention,
+    ReceiptStep, StoreError, Take, Taken,
 };
 use futures::future::join_all;
 use quorate_quota::bucket::BucketId;
@@ -120,7 +120,8 @@ impl PartReceipts {
     /// Gives one shard's `part` its own receipt.
     pub(super) fn add_receipt(&mut self, shard: usize, part: Take) -> Take {
         let Some(whole) = &self.step else { return part };
-        let kept = if whole.kept == ReceiptRetention::ForADay { ReceiptRetention::AsUsual } else { whole.kept };
+        let kept =
+            if whole.kept == ReceiptRetention::ForADay { ReceiptRetention::AsUsual } else { whole.kept };
         let step = ReceiptStep { id: self.id_of(&part, whole), action: ReceiptAction::Issue, kept, ..*whole };
         self.sent.push((shard, step));
         Take { receipt: Some(Box::new(step)), ..part }
@@ -154,7 +155,9 @@ impl PartReceipts {
             hasher.update(b"usage of the customer");
         }
         // Leave out unsettled estimates, since each attempt gives its estimate another id.
-        for usage in part.usage.iter().filter(|usage| is_hashed(&usage.bucket) && !usage.counts_open_estimate()) {
+        for usage in
+            part.usage.iter().filter(|usage| is_hashed(&usage.bucket) && !usage.counts_open_estimate())
+        {
             hasher.update(b"usage").update(&usage.bucket.0);
         }
         let mut id = ReceiptId([0; 16]);
