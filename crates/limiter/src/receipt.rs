@@ -34,8 +34,8 @@ const CHECKSUM_POLICY: u32 = u32::MAX - 1;
 /// The reserved policy id of a pseudo-estimate whose `cost` is the `window_start` of the preceding estimate,
 /// in seconds.
 const WINDOW_POLICY: u32 = u32::MAX - 2;
-/// The reserved policy id of a pseudo-estimate that names the customer on whose Redis Cluster shard the
-/// receipt is stored. It follows the estimates.
+/// Marks an extra entry, after the estimates, that names the customer whose Redis Cluster shard stores the
+/// receipt. No real policy has this id.
 const HOME_POLICY: u32 = u32::MAX - 3;
 /// The reserved policy id of a pseudo-estimate that marks the preceding estimate as
 /// [credit](EstimateRole::Credit), and the one before that as the credit's last quota. Its `cost` is that

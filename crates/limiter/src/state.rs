@@ -186,7 +186,7 @@ impl Core {
         }
     }
 
-    /// Makes this the core of a member, which can `peek` into its local pool.
+    /// Makes this the core of the region's Raft node, which reads its own copy of the pool through `peek`.
     #[must_use]
     pub fn with_pool(self, peek: impl Fn(&mut PoolReader<'_>) + Send + Sync + 'static) -> Self {
         Self { pool: PoolView::local(peek), ..self }

@@ -186,7 +186,8 @@ impl ExpiringCredit {
         unspent.min(0).saturating_neg()
     }
 
-    /// Folds the oldest expired parts into one total, so that at most `EXPIRY_DATES_MAX` are remembered.
+    /// Folds the oldest expired parts into one total, until at most `EXPIRY_DATES_MAX` are remembered. Parts
+    /// that are not final yet stay.
     pub(super) fn forget_oldest(&mut self) {
         while self.past().count() > EXPIRY_DATES_MAX
             && self.parts.first().is_some_and(|of| of.stage == ExpiryStage::Final)

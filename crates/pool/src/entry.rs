@@ -772,7 +772,7 @@ pub struct Applied {
     pub refused: bool,
     /// The lease records that changed.
     pub records: Vec<(RegionId, BucketId)>,
-    /// Regions whose epoch changed.
+    /// Members that have joined, were taken over by a standby, or were removed. Each gets a new epoch.
     pub joined: Vec<RegionId>,
     /// The outcome of the entry's last founding, policy change, membership change, reset or correction.
     pub policies: Option<PolicyOutcome>,

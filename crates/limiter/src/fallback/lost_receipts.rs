@@ -41,7 +41,7 @@ pub enum SettlementOrigin {
     Backlog,
 }
 
-/// The part of a line that must still be charged to the store after [`refund`] has run. `has_refunded` says
+/// What must still be charged to one limit's bucket after [`refund`] has run. `has_refunded` says
 /// whether that call subtracted anything from the usage.
 pub fn charge_left_after_refund<'a>(
     line: &Line<'a>,

@@ -353,7 +353,7 @@ impl BucketDemand {
         self.set_pool_copy(PoolCopy { level: tokens, with_lease: None });
     }
 
-    /// Caches the pool's level for plainly admitted requests.
+    /// Caches the pool's level, for requests that the store admits at once.
     pub fn set_pool_copy(&self, copy: PoolCopy) {
         self.with_lease.store(copy.with_lease.map_or(UNKNOWN, |tokens| tokens.0), Ordering::Relaxed);
         self.pool_level.store(copy.level.0, Ordering::Relaxed);
@@ -510,13 +510,13 @@ impl BucketDemand {
         lock(&self.cause).take().map(|cause| *cause)
     }
 
-    /// Wakes the waiting requests after the store has gained tokens.
+    /// Wakes the waiting requests to try again, usually because the store has gained tokens.
     pub fn notify_installed(&self) {
         self.installs.fetch_add(1, Ordering::Release);
         self.changed.notify_waiters();
     }
 
-    /// How often the store has gained tokens for this bucket. A waiting request compares this count, so that
+    /// How often this bucket's waiting requests were woken. A waiting request compares this count, so that
     /// it misses no lease.
     pub fn installs(&self) -> u64 {
         self.installs.load(Ordering::Acquire)

@@ -261,9 +261,9 @@ impl PolicySlot {
         bounded
     }
 
-    /// Raises the shares in all former revisions to at least the newest ones, so that those can be used at
-    /// once. That is safe if one region serves and no capacity has moved between reserve and pool: a share
-    /// then grows only with the whole limit.
+    /// Lets the region use a raised share before the change settles, by raising it in all former revisions
+    /// too. That is safe if one region serves and no capacity has moved between reserve and pool: a share
+    /// then grows only with the whole limit, so the increase is taken from nobody.
     pub(super) fn grow_shares_at_once(&mut self) {
         let Some((newest, former)) = self.revisions.split_last_mut() else { return };
         let Some(now) = &newest.division else { return };

@@ -63,8 +63,8 @@ pub(super) struct Account {
     pub(super) dataset_id: u64,
     /// The cluster time at which the account may be dropped, well after its window ends.
     pub(super) expires_at: Micros,
-    /// The account was read from a journal file whose end may be missing, so more tokens may have been
-    /// opened.
+    /// Earlier records of this bucket may be missing, as after a journal file that lacks its end. So more
+    /// tokens may have been opened.
     pub(super) is_unverified: bool,
     /// The window has outlasted its expected end, and the store was told to keep the bucket much longer.
     pub(super) is_overdue: bool,

@@ -166,7 +166,8 @@ struct Attempt {
     take: Take,
     /// The index of each charge in the original request. `None` if this is the whole request.
     positions: Option<Vec<usize>>,
-    /// The indexes of the charges that may not spend the region's share: see `block_possibly_pooled_shares`.
+    /// The indexes of the charges that may not spend the region's share, because their window may be pooled
+    /// and the store lacks its full count.
     blocked: Vec<usize>,
 }
 
