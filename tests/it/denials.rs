@@ -45,9 +45,8 @@ async fn a_spent_bucket_costs_redis_few_calls_and_lets_each_token_through_on_tim
     }
     let (time, calls) = (began.elapsed(), scripts(&redis).await - before);
     let remembered = from_memory(&daemon).await;
-    // A region uses its rate less 1%. The first token may have come with the first request, the last may not
-    // be there yet.
-    let most = 20 + usize::try_from(time.as_micros() * 396 / 100_000_000).expect("few");
+    // The first token may have come with the first request, and the last may not be there yet.
+    let most = 20 + usize::try_from(time.as_millis() * 4 / 1_000).expect("few");
     let all = admitted.len();
     assert!((most - 1..=most).contains(&all), "{all} of {most} in {time:?}");
     // Allow for ten calls per second, a few calls around each token, and heartbeats.

@@ -222,7 +222,7 @@ async fn a_crowd_gets_exactly_the_quota_and_the_credit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn living_on_credit_takes_one_call_and_an_outage_spends_no_money() {
+async fn living_on_credit_takes_one_call_and_an_outage_is_paid_afterwards() {
     let redis = Redis::start().await;
     let member = start(&redis.url()).await;
     let api = member.api();
@@ -243,8 +243,10 @@ async fn living_on_credit_takes_one_call_and_an_outage_spends_no_money() {
     assert_paid(&send(&api, "check", "acme", 7, Some("in the outage")).await, 200, [7, 0]);
     assert_eq!(send(&api, "check", "acme", -10, None).await.status, 503, "whose refund is it?");
     redis.thaw();
-    usage(&member.admin(), ("plan", "acme"), &[1_007]).await;
+    // Credit takes over the 7 that passed beyond the plan.
+    usage(&member.admin(), ("credit", "acme"), &[33]).await;
+    usage(&member.admin(), ("plan", "acme"), &[1_000]).await;
     assert_paid(&send(&api, "check", "acme", 5, Some("under way")).await, 200, [0, 5]);
-    usage(&member.admin(), ("credit", "acme"), &[26]).await;
     assert_paid(&send(&api, "check", "acme", 1, None).await, 200, [0, 1]);
+    usage(&member.admin(), ("credit", "acme"), &[34]).await;
 }

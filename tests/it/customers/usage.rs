@@ -273,12 +273,11 @@ policies:
     let near = printed(&["--above", "80%"]).await;
     assert!(near.lines().count() == 2 && near.contains("customer=at"), "{near}");
     assert!(printed(&["--above", "0.8"]).await.contains("write one such as 80%"));
-    for (policy, head, end) in
-        [("p", "incomplete,plan", ",false,free"), ("odd", "incomplete,customer.plan", ",false,free")]
-    {
+    for (policy, plan) in [("p", "plan"), ("odd", "customer.plan")] {
+        let (head, end) = (format!("incomplete,{plan},held,abandoned"), ",false,free,0,0");
         let csv = printed(&["--csv", "--policy", policy, "--customer", "large"]).await;
         let lines = Vec::from_iter(csv.lines());
-        assert!(lines.len() == 2 && lines[0].ends_with(head) && lines[1].ends_with(end), "{csv}");
+        assert!(lines.len() == 2 && lines[0].ends_with(&head) && lines[1].ends_with(end), "{csv}");
         assert_eq!(lines[0].starts_with("policy,above,customer,plan,start"), policy == "odd");
     }
 }
