@@ -86,6 +86,14 @@ def test_every_decision_has_its_documented_answer(listeners: dict[str, str]) -> 
     call("release", 404, body=handle)
     assert call("acquire", body=tenant | {"id": "a"})["remembered"]
     call("check", 400, body={"domain": "api"})
+    assert call("explain")["policies"][0]["applies"]
+    charge = {"domain": "llm", "attributes": {"customer": "acme"}, "costs": {"tokens": 4000}, "estimate": True}
+    progress = {"receipt": call("check", body=charge)["receipt"], "costs": {"tokens": 900}}
+    call("progress", body=progress)
+    for name, body in [("checks", tenant), ("reports", tenant), ("settlements", progress)]:
+        assert [answer["status"] for answer in call(name, body={name: [body]})["answers"]] == [200]
+    [acquired] = call("acquisitions")["answers"]
+    assert call("releases", body={"releases": [{"lease": acquired["lease"]}]})["answers"][0]["status"] == 200
     assert call("pause")["limits"] == [{"policy": "provider", "for_ms": 30000}]
     call("forwardAuth", 404)
     call("getOpenApi")
@@ -110,11 +118,19 @@ def test_every_admin_operation_has_its_documented_answer(listeners: dict[str, st
         call(name, path={"policy": "tenants"}, query={"tenant": "7"})
     assert call("getCustomerActivity", path=acme)["balances"]
     call("getCustomerActivity", 400, path={"name": "a" * 257})
+    call("getStatement", path=acme)
+    call("patchCustomer", path=acme, body={"plan": "pro", "at": "period-end"})
+    [scheduled] = call("getCustomer", path=acme)["scheduled"]
+    call("cancelScheduledChange", path=acme | {"id": scheduled["id"]})
     call("restartCustomer", path=acme)
     call("removeCustomer", path=acme)
+    consent = {"max_at_stake": "any"}
+    call("removeCustomers", query=consent)
+    call("eraseCustomer", path=acme, query=consent)
 
     assert call("setPolicies", query={"dry_run": "1"})["changes"]
-    call("rollBackPolicies", path={"version": call("setPolicies")["version"] - 1})
+    version = call("setPolicies", query=consent)["version"]
+    call("rollBackPolicies", path={"version": version - 1}, query=consent)
     call("getPolicyVersion", path={"version": call("listPolicyChanges")["version"]})
 
     other = call("listRegions")["regions"][-1]

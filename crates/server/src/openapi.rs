@@ -120,6 +120,13 @@ impl OperationBuilder<'_> {
         self.takes_as((JSON, schema), json!({ name: [example_item] }))
     }
 
+    /// Restricts the request body to values that do not fit the schema `refused`. Unlike [`Self::narrowed`],
+    /// this keeps the name of the body's type in generated clients.
+    pub fn refuses(self, refused: Value) -> Self {
+        self.fields["requestBody"]["content"][JSON]["schema"]["not"] = refused;
+        self
+    }
+
     /// Restricts the request body to values that also fit the schema `narrower`.
     pub fn narrowed(self, narrower: Value) -> Self {
         let schema = &mut self.fields["requestBody"]["content"][JSON]["schema"];

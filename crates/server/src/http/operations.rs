@@ -48,6 +48,7 @@ pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
         .fails(&[(503, "The region is starting.")]);
     post(&mut api, "explain", "Say why each policy applies to a request or not, and charge nothing")
         .takes::<DecisionBody<'_>>(json!({ "domain": "api", "attributes": { "tenant": "7" } }))
+        .refuses(json!({ "allOf": [an_estimate(), { "anyOf": [past_usage(), a_refund()] }] }))
         .answers::<super::response::Reasons<'_>>(200, "The reasons.")
         .fails(&[(503, "The region is starting.")]);
     forward_auth(&mut api);
@@ -71,10 +72,12 @@ fn charges(api: &mut Document) {
         json!({ "domain": "llm", "attributes": { "customer": "acme" }, "costs": { "tokens": 4000 } });
     let check = post(api, "check", "Charge a request to every matching limit, or to none")
         .takes::<DecisionBody<'_>>(request.clone())
+        .refuses(json!({ "anyOf": [past_usage(), { "allOf": [an_estimate(), a_refund()] }] }))
         .answers::<AnswerJson<'_>>(200, "Admitted.");
     may_deny(with_receipt(check));
     let report = post(api, "report", "Charge what was used, even if it does not fit")
         .takes::<DecisionBody<'_>>(request)
+        .refuses(an_estimate())
         .answers::<AnswerJson<'_>>(200, "Charged.")
         .answers::<AnswerJson<'_>>(503, NO_DECISION)
         .fails(&[ID_IN_USE, (503, NO_DECISION)]);
@@ -87,6 +90,27 @@ fn charges(api: &mut Document) {
         .takes::<SettleBody<'_>>(json!({ "receipt": "from-the-check", "costs": { "tokens": 2650 } }))
         .answers::<AnswerJson<'_>>(200, "Settled now or earlier, unless `settled` is false.")
         .fails(&[(409, "It was settled with other costs."), (421, "It is another region's."), SEND_AGAIN]);
+}
+
+/// The schema of a body whose cost is an estimate.
+fn an_estimate() -> Value {
+    with_field("estimate", &json!({ "const": true }))
+}
+
+/// The schema of a body whose usage lies in the past.
+fn past_usage() -> Value {
+    with_field("age_ms", &json!({ "type": "integer" }))
+}
+
+/// The schema of a body with a negative cost.
+fn a_refund() -> Value {
+    let named = json!({ "type": "object", "not": { "additionalProperties": { "minimum": 0 } } });
+    let plain = json!({ "type": "integer", "maximum": -1 });
+    json!({ "anyOf": [with_field("cost", &plain), with_field("costs", &named)] })
+}
+
+fn with_field(name: &str, schema: &Value) -> Value {
+    json!({ "required": [name], "properties": { name: schema } })
 }
 
 /// Adds the query parameter `receipt`.
@@ -102,6 +126,7 @@ fn permits(api: &mut Document) {
         .takes::<DecisionBody<'_>>(json!({ "domain": "api", "attributes": { "tenant": "7" } }))
         .narrowed(json!({
             "properties": { "cost": { "minimum": 1 }, "costs": { "additionalProperties": { "minimum": 0 } } },
+            "not": past_usage(),
         }))
         .answers::<Acquired<'_>>(200, "Admitted.");
     may_deny(with_receipt(acquire));

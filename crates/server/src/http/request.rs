@@ -112,17 +112,8 @@ impl DecisionBody<'_> {
         operation: Operation,
         receipt: ReceiptWanted,
     ) -> Result<Answer, Problem> {
-        let (domain, cost, id) = (self.domain(), self.cost(operation)?, self.id.as_ref().map(Text::as_str));
-        if id.is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
-            let error = format!("is empty or too long; use 1 to {ID_BYTES_MAX} bytes, such as a UUID");
-            return Err(Problem::at("#/id", error));
-        }
-        let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
-        let costs = self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()?;
-        let mut call = Call { operation, id, costs: costs.as_deref(), receipt, ..Call::CHECK };
-        if self.estimate.is_some() || self.age_ms.is_some() {
-            self.read_estimate_and_age(&mut call, cost)?;
-        }
+        let (domain, cost, costs) = (self.domain(), self.cost(operation)?, self.named_costs(operation)?);
+        let call = self.call(Call { operation, costs: costs.as_deref(), receipt, ..Call::CHECK }, cost)?;
         let (mut entries, mut descriptors) = (Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         let request = Request { domain, subject, cost };
@@ -134,7 +125,11 @@ impl DecisionBody<'_> {
         })
     }
 
+    /// Says why each policy applies or not. The body must be valid for a check or a report.
     pub fn explain(&self, decide: &impl Decide, audience: Audience) -> Result<Vec<PolicyReason>, Problem> {
+        let operation = if self.age_ms.is_some() { Operation::Report } else { Operation::Check };
+        let (cost, costs) = (self.cost(operation)?, self.named_costs(operation)?);
+        self.call(Call { operation, costs: costs.as_deref(), ..Call::CHECK }, cost)?;
         self.without_cost(|request| decide.explain(request, audience))?
             .map_err(|error| match_error_problem(&error))
     }
@@ -149,6 +144,25 @@ impl DecisionBody<'_> {
         let (domain, mut entries, mut descriptors) = (self.domain(), Vec::new(), Vec::new());
         let subject = subject(domain, (&self.attributes, &self.descriptors), &mut entries, &mut descriptors)?;
         Ok(ask(&Request { domain, subject, cost: 0 }))
+    }
+
+    fn named_costs(&self, operation: Operation) -> Result<Option<Vec<(&str, i64)>>, Problem> {
+        let least = if operation == Operation::Acquire { 0 } else { -COST_MAX };
+        self.costs.as_ref().map(|costs| named_costs(costs, least)).transpose()
+    }
+
+    /// Completes `call` with the body's `id`, `estimate` and `age_ms`, if those are valid for it and its
+    /// `cost`.
+    fn call<'c>(&'c self, mut call: Call<'c>, cost: i64) -> Result<Call<'c>, Problem> {
+        call.id = self.id.as_ref().map(Text::as_str);
+        if call.id.is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
+            let error = format!("is empty or too long; use 1 to {ID_BYTES_MAX} bytes, such as a UUID");
+            return Err(Problem::at("#/id", error));
+        }
+        if self.estimate.is_some() || self.age_ms.is_some() {
+            self.read_estimate_and_age(&mut call, cost)?;
+        }
+        Ok(call)
     }
 
     /// Validates two fields of the body and copies them into `call`. `estimate` says that the cost is a
