@@ -90,9 +90,10 @@ def test_every_decision_has_its_documented_answer(listeners: dict[str, str]) -> 
     charge = {"domain": "llm", "attributes": {"customer": "acme"}, "costs": {"tokens": 4000}, "estimate": True}
     progress = {"receipt": call("check", body=charge)["receipt"], "costs": {"tokens": 900}}
     call("progress", body=progress)
-    for name, body in [("checks", tenant), ("reports", tenant), ("settlements", progress)]:
+    other = {"domain": "api", "attributes": {"tenant": "8"}}
+    for name, body in [("checks", other), ("reports", other), ("settlements", progress)]:
         assert [answer["status"] for answer in call(name, body={name: [body]})["answers"]] == [200]
-    [acquired] = call("acquisitions")["answers"]
+    [acquired] = call("acquisitions", body={"acquisitions": [other]})["answers"]
     assert call("releases", body={"releases": [{"lease": acquired["lease"]}]})["answers"][0]["status"] == 200
     assert call("pause")["limits"] == [{"policy": "provider", "for_ms": 30000}]
     call("forwardAuth", 404)
