@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from machine import ROOT, SYSTEMD, Machine, said, sealed
+from machine import SYSTEMD, Machine, said, sealed
 from manual import Section, replaced
 from traffic import Target, ask, await_status, trickle
 
@@ -163,8 +163,9 @@ def test_an_upgrade_restarts_daemons_in_turn_so_that_envoy_fails_no_request(mach
     start(machine, "old")
     machine.run(f"echo '{SEVERAL.code('drain_wait')}' >> /etc/quorate/region.yaml && systemctl restart quorate")
     add_replica(machine)
-    # The replica answers Envoy on a socket, as the page has it.
-    envoy = (ROOT / "deploy/envoy.yaml").read_text().replace("descriptor_key: tenant", "descriptor_key: customer")
+    # Envoy keeps the example of the installed release. The replica answers it on a socket, as the page has it.
+    example = machine.run("cat /usr/share/doc/quorate/examples/envoy.yaml")
+    envoy = replaced(example, "descriptor_key: tenant", "descriptor_key: customer")
     member = next(line for line in envoy.splitlines() if "&local" in line)
     replica = member.split("&local")[0] + "{ pipe: { path: /run/quorate-1/grpc } } }"
     machine.write("envoy.yaml", replaced(envoy, member, f"{member}\n{replica}"))

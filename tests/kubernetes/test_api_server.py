@@ -22,6 +22,8 @@ def get(namespace: str, what: str) -> Json:
 
 
 def helm(action: str, namespace: str, *flags: object, values: Json | None = None) -> str:
+    # Without a kubelet, the Job that checks the policies before an upgrade would never end. tests/deploy runs it.
+    flags = (*flags, "--no-hooks") if action == "upgrade" else flags
     return run("helm", action, "quorate", CHART, "-n", namespace, *flags, "-f", "-", stdin=json.dumps(values or {}))
 
 
