@@ -24,6 +24,8 @@ policies:
     match: [{ key: tenant }]
     limit: { rate: 1000/s, burst: 2000 }
     mode: strict
+    # A region without a majority goes on with its leases, within the bound.
+    on_partition: keep
 
 # Every upgrade, rollback or sync then makes `policies` the cluster's without a restart, and undoes changes from
 # elsewhere. Set it in one region.
