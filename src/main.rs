@@ -8,7 +8,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOC: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-// Keeps the bugs that tests plant on purpose out of a release build. This is a second guard beside the
+// Keeps the deliberate bugs of the tests out of a release build. This is a second guard beside the
 // feature `daemon`.
 const _: () = assert!(!quorate_bugs::CAN_PLANT || cfg!(debug_assertions), "the daemon has deliberate bugs");
 
