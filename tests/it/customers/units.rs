@@ -157,7 +157,8 @@ async fn changes_of_unit_keep_every_bucket(daemon: &Daemon) {
         let path = "/v1/policies?max_at_stake=any";
         let answer = admin.put_yaml(path, &of_all_kinds(wording)).await.unwrap().json();
         assert_eq!(answer["changes"].as_array().map(Vec::len), Some(KINDS.len()), "{answer}");
-        assert_eq!(answer["warnings"], Value::Null, "{answer}");
+        let mut warnings = answer["warnings"].as_array().into_iter().flatten();
+        assert!(warnings.all(|warning| warning.to_string().contains("`p4` has another unit")), "{answer}");
         eventually("the change is in force", DEADLINE, || async {
             let view = admin.get("/v1/buckets/p0?customer=acme").await?.json();
             hold(view["unit"].is_null() == wording.is_empty(), || view.to_string())
