@@ -67,7 +67,7 @@ async fn commands_show_money_and_take_and_export_whole_tokens() {
         ("customers list", &["pace=$0.25/d, burst $0.25"]),
         ("usage --policy plan", &["$0.00001 $20.00 open"]),
         ("usage --policy plan --csv", &[",10,20000000,"]),
-        ("usage --policy plan --json", &[r#""used":10,"#, r#""limit":20000000,"#]),
+        ("usage --policy plan --json", &[r#""used":10,"held":0,"abandoned":0,"limit":20000000,"#]),
         ("customers activity acme --json", &[r#""limit":1250500000"#, r#""cost":25000000"#]),
         ("bucket show --policy plan customer=acme", &["$19.99999 left in all regions"]),
         ("top --count 1", &["customer=acme plan $", "left $"]),
@@ -157,8 +157,15 @@ async fn changes_of_unit_keep_every_bucket(daemon: &Daemon) {
         let path = "/v1/policies?max_at_stake=any";
         let answer = admin.put_yaml(path, &of_all_kinds(wording)).await.unwrap().json();
         assert_eq!(answer["changes"].as_array().map(Vec::len), Some(KINDS.len()), "{answer}");
-        let mut warnings = answer["warnings"].as_array().into_iter().flatten();
-        assert!(warnings.all(|warning| warning.to_string().contains("`p4` has another unit")), "{answer}");
+        if wording.contains("EUR") {
+            let text =
+                "`p4` has another unit: every $1.00 of its limits, balances and usage becomes 10.0 EUR";
+            assert_eq!(answer["warnings"], json!([text]), "{answer}");
+            assert_eq!(answer["money"].as_array().map(Vec::len), Some(1), "{answer}");
+            assert_eq!(answer["money"][0]["text"], text, "{answer}");
+        } else {
+            assert_eq!((&answer["warnings"], &answer["money"]), (&Value::Null, &Value::Null), "{answer}");
+        }
         eventually("the change is in force", DEADLINE, || async {
             let view = admin.get("/v1/buckets/p0?customer=acme").await?.json();
             hold(view["unit"].is_null() == wording.is_empty(), || view.to_string())
